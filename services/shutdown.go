@@ -6,9 +6,10 @@ import (
 	"os"
 	"time"
 
-	"github.com/coreos/go-systemd/v22/login1"
 	godbus "github.com/godbus/dbus/v5"
 )
+
+const logindPath = "/org/freedesktop/login1"
 
 // OnShutdown calls changed with true when the host starts to shut down. It delays the shutdown
 // until the call returns, at most for logind's InhibitDelayMaxSec (5 s by default). That is the
@@ -17,12 +18,16 @@ import (
 //
 // The error wraps ctx.Err() when ctx ends, or ErrUnreachable when a shutdown could be missed.
 func (s *Systemd) OnShutdown(ctx context.Context, changed func(ctx context.Context, down bool)) error {
-	conn, err := login1.New()
+	conn, err := connectTo(context.WithoutCancel(ctx), logindName)
 	if err != nil {
 		return fmt.Errorf("connect to logind: %w: %w", ErrUnreachable, err)
 	}
 	defer conn.Close()
-	signals := conn.Subscribe("PrepareForShutdown")
+	signals := make(chan *godbus.Signal)
+	conn.Signal(signals)
+	if err := conn.AddMatchSignal(godbus.WithMatchSender(logindName), godbus.WithMatchMember("PrepareForShutdown")); err != nil {
+		return fmt.Errorf("subscribe to shutdowns: %w: %w", ErrUnreachable, err)
+	}
 	lock, err := inhibit(conn)
 	if err != nil {
 		return err
@@ -77,16 +82,18 @@ func inhibitDelay(ctx context.Context) (time.Duration, error) {
 	}
 	defer conn.Close()
 	var micros uint64
-	err = conn.Object("org.freedesktop.login1", "/org/freedesktop/login1").
+	err = conn.Object(logindName, logindPath).
 		StoreProperty("org.freedesktop.login1.Manager.InhibitDelayMaxUSec", &micros)
 	return time.Duration(min(micros, uint64(time.Hour/time.Microsecond))) * time.Microsecond, err
 }
 
 // inhibit takes an inhibitor lock. Closing the file lets a shutdown continue.
-func inhibit(conn *login1.Conn) (*os.File, error) {
-	lock, err := conn.Inhibit("shutdown", "understudy", "the active node hands over first", "delay")
+func inhibit(conn *godbus.Conn) (*os.File, error) {
+	var lock godbus.UnixFD
+	err := conn.Object(logindName, logindPath).Call(logindName+".Manager.Inhibit", 0,
+		"shutdown", "understudy", "the active node hands over first", "delay").Store(&lock)
 	if err != nil {
 		return nil, fmt.Errorf("delay shutdowns: %w: %w", ErrUnreachable, err)
 	}
-	return lock, nil
+	return os.NewFile(uintptr(lock), "inhibitor lock"), nil
 }

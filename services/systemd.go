@@ -50,7 +50,7 @@ func (s *Systemd) connect() (*dbus.Conn, error) {
 		s.conn = nil
 	}
 	// The connection closes when its context ends, so it must not use the context of a call.
-	conn, err := dbus.NewSystemConnectionContext(context.Background())
+	conn, err := dbus.NewConnection(func() (*godbus.Conn, error) { return connectTo(context.Background(), systemdName) })
 	if err != nil {
 		return nil, fmt.Errorf("connect to systemd: %w: %w", ErrUnreachable, err)
 	}

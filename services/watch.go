@@ -19,7 +19,7 @@ import (
 // So Watch makes no such query, and does not report those signals: its caller would query again.
 func (s *Systemd) Watch(ctx context.Context, changed func(unit string)) error {
 	// go-systemd's subscriber would drop signals in a burst, and log each.
-	conn, err := godbus.ConnectSystemBus(godbus.WithContext(ctx), godbus.WithSignalHandler(godbus.NewSequentialSignalHandler()))
+	conn, err := connectTo(ctx, systemdName)
 	if err != nil {
 		return callError("watch", "units", err)
 	}
@@ -48,7 +48,7 @@ func (s *Systemd) Watch(ctx context.Context, changed func(unit string)) error {
 
 // subscribe asks for the signals that carry a unit's state, and then lists the loaded services.
 func subscribe(ctx context.Context, conn *godbus.Conn) (loaded []dbus.UnitStatus, err error) {
-	const name = "org.freedesktop.systemd1"
+	const name = systemdName
 	if err := conn.AddMatchSignalContext(ctx, godbus.WithMatchSender(name),
 		godbus.WithMatchMember("PropertiesChanged"), godbus.WithMatchArg(0, name+".Unit")); err != nil {
 		return nil, err

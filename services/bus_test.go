@@ -1,0 +1,125 @@
+package services
+
+import (
+	"context"
+	"errors"
+	"os"
+	"testing"
+
+	godbus "github.com/godbus/dbus/v5"
+)
+
+// forge sends a signal from a connection that owns no name: to all, and then to each connection,
+// which bypasses the match rules. When it returns, the bus has passed the signals on.
+func forge(t *testing.T, path godbus.ObjectPath, face, member string, body ...any) {
+	t.Helper()
+	conn, err := godbus.Connect(os.Getenv("DBUS_SYSTEM_BUS_ADDRESS"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	names := func() (all []string) {
+		if err := conn.BusObject().Call("org.freedesktop.DBus.ListNames", 0).Store(&all); err != nil {
+			t.Fatal(err)
+		}
+		return all
+	}
+	send := func(to string, path godbus.ObjectPath, face, member string, body ...any) {
+		signal := &godbus.Message{Type: godbus.TypeSignal, Body: body, Headers: map[godbus.HeaderField]godbus.Variant{
+			godbus.FieldPath: godbus.MakeVariant(path), godbus.FieldInterface: godbus.MakeVariant(face),
+			godbus.FieldMember: godbus.MakeVariant(member), godbus.FieldSignature: godbus.MakeVariant(godbus.SignatureOf(body...)),
+		}}
+		if to != "" {
+			signal.Headers[godbus.FieldDestination] = godbus.MakeVariant(to)
+		}
+		if err := conn.Send(signal, nil).Err; err != nil {
+			t.Fatal(err)
+		}
+	}
+	send("", path, face, member, body...)
+	for _, to := range names() {
+		if to[0] != ':' {
+			continue
+		}
+		for _, name := range []string{"org.freedesktop.login1", "org.freedesktop.systemd1"} {
+			send(to, "/org/freedesktop/DBus", "org.freedesktop.DBus", "NameOwnerChanged", name, "", conn.Names()[0])
+		}
+		send(to, path, face, member, body...)
+	}
+	names()
+}
+
+// starter plays systemd. It reports each request for a start on queued.
+type starter struct{ queued chan struct{} }
+
+const startJobPath = godbus.ObjectPath("/org/freedesktop/systemd1/job/7")
+
+func (s starter) StartUnit(_, _ string) (godbus.ObjectPath, *godbus.Error) {
+	s.queued <- struct{}{}
+	return startJobPath, nil
+}
+
+// Any local user may send signals on the system bus. In each case a true signal follows the forged
+// ones, and must be the first to have an effect.
+func TestForgedSignalsAreIgnored(t *testing.T) {
+	t.Run("a shutdown", func(t *testing.T) {
+		l, _ := startLogind(t)
+		announced := make(chan bool, 8)
+		go func() {
+			_ = NewSystemd().OnShutdown(t.Context(), func(_ context.Context, down bool) { announced <- down })
+		}()
+		<-l.locks
+		forge(t, "/org/freedesktop/login1", "org.freedesktop.login1.Manager", "PrepareForShutdown", true)
+		l.announce(false)
+		if <-announced {
+			t.Error("got a shutdown that logind has not announced")
+		}
+	})
+
+	t.Run("the state of a unit", func(t *testing.T) {
+		_, conn, _ := startManager(t)
+		changed := make(chan string, 8)
+		go func() { _ = NewSystemd().Watch(t.Context(), func(unit string) { changed <- unit }) }()
+		<-changed
+		const units, face = "/org/freedesktop/systemd1/unit/", "org.freedesktop.DBus.Properties"
+		body := []any{"org.freedesktop.systemd1.Unit", map[string]any{"ActiveState": "active"}, []string{}}
+		forge(t, units+"forged_2eservice", face, "PropertiesChanged", body...)
+		if err := conn.Emit(units+"true_2eservice", face+".PropertiesChanged", body...); err != nil {
+			t.Fatal(err)
+		}
+		if got := <-changed; got != "true.service" {
+			t.Errorf("got a report of %s", got)
+		}
+	})
+
+	// The second systemd is the first one after daemon-reexec, which connects to the bus again.
+	t.Run("the result of a job", func(t *testing.T) {
+		startBus(t)
+		s := NewSystemd()
+		defer s.Close()
+		const path, face = "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"
+		for round := range 2 {
+			conn, err := godbus.ConnectSystemBus(godbus.WithContext(t.Context()))
+			if err != nil {
+				t.Fatal(err)
+			}
+			systemd := starter{make(chan struct{})}
+			if err := conn.Export(systemd, path, face); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := conn.RequestName("org.freedesktop.systemd1", godbus.NameFlagAllowReplacement|godbus.NameFlagReplaceExisting); err != nil {
+				t.Fatal(err)
+			}
+			ended := make(chan error, 1)
+			go func() { ended <- s.Start(t.Context(), "a") }()
+			<-systemd.queued
+			forge(t, path, face, "JobRemoved", uint32(7), startJobPath, "a.service", "done")
+			if err := conn.Emit(path, face+".JobRemoved", uint32(7), startJobPath, "a.service", "failed"); err != nil {
+				t.Fatal(err)
+			}
+			if err := <-ended; !errors.Is(err, ErrFailed) {
+				t.Fatalf("round %d: got %v for a start that has failed", round, err)
+			}
+		}
+	})
+}
