@@ -93,11 +93,11 @@ func steadyState(o Observation) ([]Action, string) {
 	case o.Primary == Yes:
 		return []Action{Fence, StopLeaderUnits}, "PostgreSQL still accepts writes"
 	case o.State == Leaving:
-		return []Action{LeaveConsul}, "removed from the cluster"
+		return []Action{StopLeaderUnits, LeaveConsul}, "removed from the cluster"
 	case o.State == Failed && o.Running != No: // a boot has started it
-		return []Action{Fence}, "the database belongs to another cluster"
+		return []Action{Fence, StopLeaderUnits}, "the database belongs to another cluster"
 	case o.State == Failed:
-		return nil, "waiting for the operator"
+		return []Action{StopLeaderUnits}, "waiting for the operator"
 	case o.State == RunnerState:
 		return []Action{StopLeaderUnits, StartAlwaysUnits}, "a runner"
 	case o.State == WitnessState:
@@ -105,7 +105,7 @@ func steadyState(o Observation) ([]Action, string) {
 	case o.State == Rejoining && o.hasActivePeer():
 		return []Action{StopLeaderUnits, Rejoin}, "the data directory is being rewound or cloned"
 	case o.State == Rejoining:
-		return nil, "waiting for an active node to rewind or clone from"
+		return []Action{StopLeaderUnits}, "waiting for an active node to rewind or clone from"
 	case o.NeedsRestart && !o.Paused:
 		return []Action{Fence, StartPostgres}, "restarting PostgreSQL, for an upgrade, a missing socket or the limits of the primary"
 	}

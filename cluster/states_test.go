@@ -220,7 +220,7 @@ func TestRunnerOnlyRunsUnits(t *testing.T) {
 		}
 		allowed := []Action{StartAlwaysUnits, StopLeaderUnits}
 		if want == Leaving {
-			allowed = []Action{StopAllUnits, Fence, Release, LeaveConsul} // two of them are no-ops
+			allowed = []Action{StopAllUnits, StopLeaderUnits, Fence, Release, LeaveConsul} // two of them are no-ops
 		}
 		for _, a := range slices.Concat(first.Do, then.Do) {
 			if !slices.Contains(allowed, a) {
