@@ -242,11 +242,16 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 // connected standbys. After timeout it kills the server. It returns nil only when the server is
 // gone.
 func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error {
+	return d.fenceWith(ctx, timeout, func() {})
+}
+
+// fenceWith is like fence. If it kills the server, it calls onKill before it waits for the exit.
+func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, onKill func()) error {
 	if !d.Kind.HasDatabase() {
 		return nil
 	}
 	began := time.Now()
-	if err := d.stopUnit(ctx, timeout); err != nil {
+	if err := d.stopUnit(ctx, timeout, onKill); err != nil {
 		// While the host shuts down, polkit is gone, and systemd refuses. A signal still works.
 		try, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
 		defer cancel()
@@ -284,7 +289,7 @@ func (d *localDatabase) countsAsPrimary(db cluster.Database) cluster.Tri {
 }
 
 // stopUnit stops PostgreSQL's unit, and kills it after timeout.
-func (d *localDatabase) stopUnit(ctx context.Context, timeout time.Duration) error {
+func (d *localDatabase) stopUnit(ctx context.Context, timeout time.Duration, onKill func()) error {
 	fast, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	err := d.Units.Stop(fast, d.PostgresUnit)
@@ -295,6 +300,7 @@ func (d *localDatabase) stopUnit(ctx context.Context, timeout time.Duration) err
 	if err := d.Units.Kill(ctx, d.PostgresUnit); err != nil {
 		return err
 	}
+	onKill()
 	return d.Units.Stop(ctx, d.PostgresUnit)
 }
 

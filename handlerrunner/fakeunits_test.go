@@ -22,6 +22,7 @@ type fakeUnits struct {
 	began map[string]bool          // such a start is under way
 
 	refuses       bool // polkit has stopped, as during a shutdown
+	unkillable    bool // PostgreSQL waits for its disk, so SIGKILL does not end it
 	commitsAtStop bool // the leader unit writes to the database when it is stopped
 }
 
@@ -129,7 +130,7 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 	}
 	if unit != pgUnit {
 		u.set(unit, false)
-	} else if u.run(unit) {
+	} else if u.run(unit) && !u.unkillable {
 		u.h.pg.stop(false)
 	}
 	return nil

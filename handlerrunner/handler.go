@@ -9,6 +9,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -324,10 +325,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 		h.db.setFollowedEpoch(0) // so that the next follow allows clients again
 		return h.Postgres.AllowClients(short, false)
 	case cluster.Fence:
-		if h.db.silent { // after a thaw, it would answer reads before it begins a fast shutdown
-			return h.db.fence(short, 0)
-		}
-		return h.db.fence(short, fenceTimeout)
+		return h.fence(short)
 	case cluster.StartPostgres:
 		return h.db.start(short)
 	case cluster.Follow:
@@ -352,6 +350,30 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 		return fmt.Errorf("no such action: %s", a)
 	}
 	return nil
+}
+
+// fence stops PostgreSQL. The leader units normally stop after it, by an action of their own. But a
+// server whose disk hangs outlives SIGKILL, and a successor starts those units meanwhile. So their
+// stop begins when the server is killed, or the fence fails. The driver does not wait for it.
+func (h *Handler) fence(ctx context.Context) error {
+	timeout := fenceTimeout
+	if h.db.silent { // after a thaw, it would answer reads before it begins a fast shutdown
+		timeout = 0
+	}
+	stopLeaderUnits := sync.OnceFunc(func() {
+		h.background.Go(func() {
+			ctx, cancel := context.WithTimeout(h.background.ctx, actionTimeout)
+			defer cancel()
+			if err := h.units.stop(ctx, h.LeaderUnits); err != nil {
+				h.Log.Warn("leader units not stopped during the fence", "error", err)
+			}
+		})
+	})
+	err := h.db.fenceWith(ctx, timeout, stopLeaderUnits)
+	if err != nil {
+		stopLeaderUnits()
+	}
+	return err
 }
 
 // startUnits waits for a slow systemd at most until the lease ends, or for startWait if that is
