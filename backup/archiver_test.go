@@ -22,6 +22,7 @@ import (
 type activeNode struct {
 	*archiver
 	repo *Repository
+	db   *pgtest.Instance
 	conn *pgx.Conn
 	task task
 }
@@ -46,7 +47,7 @@ func newActiveNode(t *testing.T, address string) *activeNode {
 	must(t, err)
 	t.Cleanup(func() { pg.Close() })
 
-	n := &activeNode{repo: repositoryOf(t, db, pgtest.Dir(t)), conn: conn}
+	n := &activeNode{repo: repositoryOf(t, db, pgtest.Dir(t)), db: db, conn: conn}
 	n.archiver = &archiver{runner: &runner{host: n.repo.host, self: "a", reg: registrytest.Start(t, address).Client(), pg: pg}}
 	n.task = task{progress: func(string) {}, view: cluster.View{Nodes: map[string]cluster.Node{"a": {Name: "a", Kind: cluster.Manager}},
 		Leader: cluster.Leader{Node: "a", Epoch: 2, Timeline: 2, Held: true, Ready: true}}}

@@ -69,8 +69,17 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 			complaint = line
 		}
 	}}
-	settings = append(settings, setting{"restore_command", r.Command}, setting{"recovery_target_timeline", strconv.Itoa(int(r.Timeline))})
-	if err = s.run(ctx, op, settings, do); err != nil && ctx.Err() == nil && complaint != "" && refusal(err) == nil {
+	before, _ := s.Data.ControlData(ctx) // run reports the error
+	err = s.run(ctx, op, append(settings, setting{"restore_command", r.Command}, setting{"recovery_target_timeline", strconv.Itoa(int(r.Timeline))}), do)
+	// Without hot_standby, replay checks no limit until it needs room for a prepared transaction.
+	// By then it has written the primary's new limit to pg_control, where run finds it.
+	if err != nil && strings.Contains(complaint, "maximum number of prepared transactions reached") {
+		const limit = "max_prepared_transactions"
+		if after, _ := s.Data.ControlData(ctx); after.limits[limit] > before.limits[limit] {
+			return s.recover(ctx, r, settings, do)
+		}
+	}
+	if err != nil && ctx.Err() == nil && complaint != "" && refusal(err) == nil {
 		err = fmt.Errorf("%s: %s", op.Label, complaint)
 	}
 	return got, err
