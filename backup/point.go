@@ -29,7 +29,8 @@ type Point struct {
 	Consistent    backups.FileBackup // the last one up to At that the archive reaches; may have no ID
 
 	repo    *Repository
-	history string // the text of the branch's history file
+	history string      // the text of the branch's history file
+	gap     backups.Gap // the first one after Base, as Find saw it; may be zero
 }
 
 // defaultSegmentSize is PostgreSQL's.
@@ -75,7 +76,35 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 	p.Before, p.After = backups.Around(files, at)
 	p.Consistent = backups.LastConsistent(files, p.Database.Backups, p.Branch, at)
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
+	if err == nil && p.Database.SegmentSize != 0 { // a wrong size would show false gaps
+		p.Before.InGap = p.Branch.IsInGap(p.Before, p.Database.Backups, archive)
+		p.After.InGap = p.Branch.IsInGap(p.After, p.Database.Backups, archive)
+		p.gap, _ = p.gapIn(archive)
+	}
 	return p, err
+}
+
+func (p Point) gapIn(archive []backups.Segment) (backups.Gap, bool) {
+	return p.Branch.GapAfter(p.Base, p.Database.Backups, backups.WithoutFuture(p.Files, time.Now()), archive)
+}
+
+// CheckGap refuses a point if a backup of files shows that it lies in a gap of the archive. For
+// other points, only recovery can tell.
+func (p Point) CheckGap() error {
+	if p.Before.InGap && !p.Before.At.Before(p.Base.Ended) {
+		return p.lacksWAL(p.gap)
+	}
+	return nil
+}
+
+// lacksWAL is the refusal of a time that a gap hides.
+func (p Point) lacksWAL(gap backups.Gap) error {
+	advice := "an earlier time"
+	if !gap.Until.IsZero() && gap.Until.Before(p.At) {
+		advice += ", such as that of the last backup before the gap (--at " + gap.Until.Local().Format(time.RFC3339) + ")"
+	}
+	return fmt.Errorf("the archive lacks WAL segment %s, so that time cannot be restored. "+
+		"Choose %s, or one after the next backup of the database; see 'understudy backup list'", gap.Missing.Name(), advice)
 }
 
 // CheckOutsideRestore refuses a point that could have a restored database with the former files.
@@ -137,7 +166,8 @@ func (p Point) RestoreDatabase(ctx context.Context, pg *pgrepl.Server, dir strin
 }
 
 // replay fetches the base backup, and recovers it up to an LSN, or to the point's time if that is
-// zero. It fails if recovery has entered a gap of the archive.
+// zero. It fails if recovery has entered a gap of the archive, or if that gap may hold commits from
+// before the point's time.
 func (p Point) replay(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, before wal.LSN, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
 	var got pgrepl.Recovered
 	scratch, err := p.fetch(ctx, pg, dir, progress)
@@ -145,14 +175,17 @@ func (p Point) replay(ctx context.Context, pg *pgrepl.Server, dir string, next w
 		return nil, got, err
 	}
 	archive, last, err := p.segments(ctx, scratch)
+	gap, hasGap := p.gapIn(archive)
+	if hasGap {
+		last = gap.Last
+	}
 	if err == nil && before == 0 {
 		got, err = scratch.RecoverTo(ctx, p.recovery(progress), p.At, last, next)
 	} else if err == nil {
 		got, err = scratch.RecoverBefore(ctx, p.recovery(progress), before, last, next)
 	}
-	if gap, end, found := p.Branch.FirstGap(archive, p.Base.Start); err == nil && found && got.End >= end {
-		err = fmt.Errorf("the archive lacks WAL segment %s, so that time cannot be restored. "+
-			"Choose an earlier time, or one after the next backup of the database; see 'understudy backup list'", gap.Name())
+	if err == nil && hasGap && (got.End >= gap.End || got.OutOfWAL && !gap.WasIdleUntil(p.At, got.LastCommit)) {
+		err = p.lacksWAL(gap)
 	}
 	if err != nil {
 		scratch.Close()
@@ -173,7 +206,7 @@ func (p Point) isCutShort(got pgrepl.Recovered) bool {
 func (p Point) wrongClock() error {
 	before := p.Before.At.Local().Format(time.RFC3339)
 	advice := "--at " + before
-	if p.After.ID != "" && !p.After.Unarchived {
+	if p.After.ID != "" && !p.After.Unarchived && !p.After.InGap {
 		advice += " or --at " + p.After.At.Local().Format(time.RFC3339)
 	}
 	return fmt.Errorf("a clock was wrong: a commit from before the backup of files of %s is dated after the requested time, "+

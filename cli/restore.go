@@ -179,7 +179,7 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	}
 	var nearest []string
 	for _, b := range []backups.FileBackup{p.Before, p.After} {
-		if b.ID != "" && !b.Unarchived && !b.At.Before(p.Database.Backups[0].Ended) {
+		if b.ID != "" && !b.Unarchived && !b.InGap && !b.At.Before(p.Database.Backups[0].Ended) {
 			nearest = append(nearest, clock(b.At))
 		}
 	}

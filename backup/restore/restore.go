@@ -255,7 +255,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	if id := h.Record.Info.SystemID; h.Registry != nil && id != from.point.Database.SystemID {
 		return Plan{}, fmt.Errorf("the repository holds database %s, and this cluster has %s; restore it on a host without a cluster", from.point.Database.SystemID, id)
 	}
-	if err := from.point.CheckOutsideRestore(); err != nil {
+	if err := cmp.Or(from.point.CheckOutsideRestore(), from.point.CheckGap()); err != nil {
 		return Plan{}, err
 	}
 	wanted, err := from.files(ctx)

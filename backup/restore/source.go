@@ -156,7 +156,7 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 	if err == nil && got.OutOfWAL && p.point.Before.Unarchived {
 		p.Show.Note("warning: the archive ends before the backup of files; later commits are missing, and rows may refer to files that are gone")
 	} else if err == nil && got.OutOfWAL {
-		p.Show.Note("warning: the archive has no later commit; if there were any before the requested time, they are missing")
+		p.Show.Note("warning: the archive ends or has a gap before the next commit; if there were more commits before the requested time, they are missing")
 	}
 	if err == nil && len(got.HalfDropped) > 0 {
 		p.Show.Note("warning: DROP DATABASE had begun by that time for " + cluster.OneLine(strings.Join(got.HalfDropped, ", ")) + "; to get it back, choose an earlier time")

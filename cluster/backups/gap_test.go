@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // No backup follows a gap by itself, so an alarm must ask for one.
@@ -16,5 +18,42 @@ func TestGapWhileDatabaseIsOff(t *testing.T) {
 		if got := s.Report(true, now).Problem; strings.Contains(got, "gap") != want {
 			t.Errorf("with a backup from %s ago, the problem is %q", age, got)
 		}
+	}
+}
+
+// The archive lacks the segment from 32 to 48. The base backup has ended at second 10.
+func TestGapAfter(t *testing.T) {
+	b, archive := Branch{Timeline: 2}, []Segment{{2, 16, 16}, {2, 48, 16}}
+	file := func(second int64, tl wal.Timeline, lsn wal.LSN) FileBackup {
+		return FileBackup{At: time.Unix(second, 0), Position: wal.Position{Timeline: tl, LSN: lsn}}
+	}
+	bases := []BaseBackup{
+		{Ended: time.Unix(10, 0), Start: 17, Stop: wal.Position{Timeline: 2, LSN: 18}},
+		{Ended: time.Unix(50, 0), Start: 49, Stop: wal.Position{Timeline: 2, LSN: 50}},
+	}
+	for name, c := range map[string]struct {
+		files []FileBackup
+		until int64
+		last  wal.LSN
+	}{
+		"no backup of files":     {nil, 10, 18},
+		"in the last segment":    {[]FileBackup{file(20, 2, 24)}, 20, 24},
+		"at its end":             {[]FileBackup{file(20, 2, 32)}, 20, 18},
+		"in the gap":             {[]FileBackup{file(20, 2, 24), file(30, 2, 33)}, 20, 24},
+		"without a position":     {[]FileBackup{file(20, 0, 0)}, 10, 18},
+		"on another branch":      {[]FileBackup{file(20, 3, 24)}, 10, 18},
+		"of a former database":   {[]FileBackup{file(5, 2, 99)}, 10, 18},
+		"dated by a wrong clock": {[]FileBackup{file(20, 2, 33), file(30, 2, 24)}, 10, 18},
+	} {
+		g, found := b.GapAfter(bases[0], bases, c.files, archive)
+		if !found || g.Until.Unix() != c.until || g.Last != c.last {
+			t.Errorf("%s: got %+v, want second %d and LSN %d", name, g, c.until, c.last)
+		}
+		if !g.WasIdleUntil(g.Until, g.Until.Add(-time.Second)) || g.WasIdleUntil(g.Until.Add(1), time.Time{}) || g.WasIdleUntil(g.Until, g.Until.Add(-1)) {
+			t.Errorf("%s: only times up to %s are safe, and only without a commit in the last second", name, g.Until)
+		}
+	}
+	if b.IsInGap(file(20, 2, 32), bases, archive) || !b.IsInGap(file(40, 2, 49), bases, archive) || b.IsInGap(file(60, 2, 51), bases, archive) {
+		t.Error("a gap lasts from its first byte until the next base backup")
 	}
 }

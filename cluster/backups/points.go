@@ -57,6 +57,9 @@ type FileBackup struct {
 
 	// Unarchived is set by MarkUnarchived if the WAL archive ends before Position.
 	Unarchived bool `json:"-"`
+
+	// InGap is the result of IsInGap. Only the two backups around a restored time have it.
+	InGap bool `json:"-"`
 }
 
 // Ignored holds the ignore patterns of each folder that has any. A backup or a snapshot may lack

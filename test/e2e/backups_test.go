@@ -349,7 +349,7 @@ func (b backedUp) loseRepository(t *testing.T) {
 		return nil
 	})
 	b.must(t, "node1", "postgres", "set", "wal_keep_size=", "max_slot_wal_keep_size=")
-	expect(t, b.command(t, "node1", "restore", "--at", stamp(inGap), "--to", filepath.Join(scratch, "gap")), 1, "the archived WAL is missing or damaged")
+	expect(t, b.command(t, "node1", "restore", "--at", stamp(inGap), "--to", filepath.Join(scratch, "gap")), 1, "the archive lacks WAL segment")
 	if after := b.waitHealthy(t, "node1", 3); after.Epoch != before.Epoch {
 		t.Errorf("the repository has caused a failover to %s", after.Active)
 	}

@@ -1,0 +1,78 @@
+package backup
+
+import (
+	"fmt"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// saveFilesNow takes a backup of files with the node's position, and returns its time.
+func (n *activeNode) saveFilesNow(t *testing.T) time.Time {
+	t.Helper()
+	b := backups.FileBackup{Node: "a", Cluster: "c", Position: n.position(t.Context())}
+	b.At = time.Now().Truncate(time.Second).Add(time.Second)
+	time.Sleep(time.Until(b.At))
+	must(t, n.repo.Files.Backup(t.Context(), b, n.repo.host.Layout.Root, []string{"etc"}, func(string) {}))
+	return b.At
+}
+
+// archiveAfterGap ends the current segment, and archives only the next one.
+func (n *activeNode) archiveAfterGap(t *testing.T) {
+	t.Helper()
+	n.fillSegment(t)
+	n.execute(t, "insert into t values ('after the gap')")
+	var name string
+	must(t, n.conn.QueryRow(t.Context(), "select pg_walfile_name(pg_switch_wal())").Scan(&name))
+	must(t, n.repo.Database.Push(t.Context(), n.pg.Backups.WALFile(name)))
+}
+
+// No commit lies between a backup and a gap, so recovery runs out of WAL before it sees the time.
+func TestRestoreOfAnIdleTimeBeforeAGap(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.4.81")
+	n.backUpTable(t)
+	n.execute(t, "insert into t values ('kept')")
+	time.Sleep(time.Second)
+	n.archiveAll(t)
+	idle := n.saveFilesNow(t)
+	n.execute(t, "insert into t values ('in the gap')")
+	lost := time.Now()
+	inGap := n.saveFilesNow(t)
+	n.archiveAfterGap(t)
+
+	if rows, err := n.restoreRows(t, idle); rows != "kept" {
+		t.Errorf("before the gap: got %q (%v), want the first row", rows, err)
+	}
+	advice := "--at " + idle.Format(time.RFC3339)
+	if rows, err := n.restoreRows(t, lost); !strings.Contains(fmt.Sprint(err), "lacks WAL segment") || !strings.Contains(err.Error(), advice) {
+		t.Errorf("in the gap: got %q (%v), want a refusal with %s", rows, err, advice)
+	}
+	for at, isRefused := range map[time.Time]bool{idle: false, inGap: true} {
+		p, err := n.repo.Find(t.Context(), at, nil)
+		must(t, err)
+		if err := p.CheckGap(); (err != nil) != isRefused || p.Before.InGap != isRefused || isRefused && !strings.Contains(err.Error(), advice) {
+			t.Errorf("the plan for %s: got %v, want a refusal: %t", at, err, isRefused)
+		}
+	}
+}
+
+// The repository has no backup of files.
+func TestRestoreOfABaseBackupBeforeAGap(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.82"), t.Context()
+	n.backUpTable(t)
+	n.execute(t, "select pg_logical_emit_message(false, '', '')") // archiveAll needs WAL to switch
+	n.archiveAll(t)
+	n.archiveAfterGap(t)
+
+	p, err := n.repo.Find(ctx, n.repo.mustList(t).Database.Backups[0].Ended, nil)
+	must(t, err)
+	scratch, _, err := p.RestoreDatabase(ctx, n.pg, filepath.Join(pgtest.Dir(t), "restored"), 1000, func(string) {})
+	must(t, err)
+	scratch.Close()
+}
