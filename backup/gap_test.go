@@ -76,3 +76,28 @@ func TestRestoreOfABaseBackupBeforeAGap(t *testing.T) {
 	must(t, err)
 	scratch.Close()
 }
+
+// The archiver notices a gap only when a backup waits for it. That backup follows the gap.
+func TestBackupCoversTheGapThatItFinds(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.83"), t.Context()
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	n.task.claim.Began = time.Now()
+	n.update(t, func(s *backups.State) {
+		s.Schedules = map[backups.Task]string{backups.Database: backups.Off}
+		s.Archive.Gap = time.Now()
+	})
+	go n.answerWAL(ctx)
+	_, err := n.backUpDatabase(ctx, n.repo, Contents{}, n.task)
+	must(t, err)
+
+	state, err := n.reg.Backups.Get(ctx)
+	must(t, err)
+	if problem := state.Report(true, time.Now()).Problem; !strings.Contains(problem, "gap") {
+		t.Errorf("before the run has ended, the problem is %q", problem)
+	}
+	state.Change(backups.Database, func(run *backups.Run) { run.End(n.task.claim, "", "", time.Now()) })
+	if problem := state.Report(true, time.Now()).Problem; strings.Contains(problem, "gap") {
+		t.Errorf("after the backup, the problem is %q", problem)
+	}
+}

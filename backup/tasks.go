@@ -112,6 +112,12 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 	if err := r.archiveNow(ctx, t); err != nil {
 		return "", err
 	}
+	// That may have revealed a gap. This run covers it, because its backup has not started yet.
+	_, _ = r.reg.Backups.Update(ctx, func(s *backups.State) { // or another backup follows
+		if s.Archive.Gap.After(t.claim.Began) {
+			s.Archive.Gap = t.claim.Began
+		}
+	})
 	var primary *pgbackrest.Primary
 	if active := t.active(); active.Name != r.self {
 		dataDir, err := r.askDataDir(ctx, active)
