@@ -25,6 +25,7 @@ type agent struct {
 	mu         sync.Mutex
 	start      time.Time
 	down       error
+	stalled    bool // posts time out
 	registered []map[cluster.Check]time.Duration
 	posts      map[cluster.Check][]post
 	outOfSync  bool // until registered again
@@ -45,8 +46,13 @@ func (a *agent) ChecksInSync(context.Context) (bool, error) {
 	return !a.outOfSync, a.down
 }
 
-func (a *agent) Post(_ context.Context, c cluster.Check, ok bool, output string) error {
+func (a *agent) Post(ctx context.Context, c cluster.Check, ok bool, output string) error {
 	a.mu.Lock()
+	if a.stalled {
+		a.mu.Unlock()
+		<-ctx.Done()
+		return ctx.Err()
+	}
 	defer a.mu.Unlock()
 	if a.down == nil {
 		a.posts[c] = append(a.posts[c], post{time.Since(a.start), ok, output})

@@ -29,6 +29,10 @@ func (h health) String() string {
 }
 
 // finding is one measurement, with a short text for operators.
+//
+// The text of a good finding must stay the same while nothing happens, so it has no measured
+// number. The agent writes each new text to Consul's servers, and accepts no posts while it waits
+// for them. If their disk stalls, all checks expire, and the active node's session ends with them.
 type finding struct {
 	health health
 	text   string
@@ -150,11 +154,7 @@ func judgeStandby(v cluster.View, r Role) finding {
 	case r.LagBytes > unhealthyLag:
 		return finding{transient, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here", cluster.FormatBytes(r.LagBytes), from)}
 	}
-	text := fmt.Sprintf("streaming from %s, timeline %d", from, r.Timeline)
-	if r.LagBytes >= 0 {
-		text += fmt.Sprintf(", %d bytes behind", r.LagBytes)
-	}
-	return finding{good, text}
+	return finding{good, fmt.Sprintf("streaming from %s, timeline %d", from, r.Timeline)}
 }
 
 func orNobody(node string) string {
@@ -288,7 +288,7 @@ func judgeStorage(free int64, full bool, err error) finding {
 	case full:
 		return finding{bad, fmt.Sprintf("%s: %d MB are free", cluster.FullHint, free>>20)}
 	}
-	return finding{good, fmt.Sprintf("takes writes, %d MB are free", free>>20)}
+	return finding{good, "takes writes"}
 }
 
 // judgeHanging judges a write that has not finished. The check fails one TTL after the last write

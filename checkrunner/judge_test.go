@@ -69,7 +69,7 @@ func TestJudgeRole(t *testing.T) {
 		want   finding
 	}{
 		{"streaming from the active", func(*situation, *Role) {},
-			finding{good, "streaming from node1, timeline 3, 120 bytes behind"}},
+			finding{good, "streaming from node1, timeline 3"}},
 		{"distance not known", func(_ *situation, r *Role) { r.LagBytes = -1 },
 			finding{good, "streaming from node1, timeline 3"}},
 		{"the receiver reconnects", func(_ *situation, r *Role) { r.Streaming = false },
@@ -96,9 +96,9 @@ func TestJudgeRole(t *testing.T) {
 		{"already follows the one that is to be active", func(s *situation, r *Role) {
 			s.view.Elected = cluster.Assignment{Node: "node3", Epoch: 5}
 			r.UpstreamHost = "10.0.0.3"
-		}, finding{good, "streaming from node3, timeline 3, 120 bytes behind"}},
+		}, finding{good, "streaming from node3, timeline 3"}},
 		{"nobody holds the lock, the old active still sends", func(s *situation, _ *Role) { s.view.Leader.Held = false },
-			finding{good, "streaming from node1, timeline 3, 120 bytes behind"}},
+			finding{good, "streaming from node1, timeline 3"}},
 		{"no node has been active", func(s *situation, r *Role) {
 			s.view.Elected, s.view.Leader, *r = cluster.Assignment{}, cluster.Leader{}, Role{Primary: cluster.No}
 		}, finding{transient, "standby, and no node is active"}},

@@ -73,6 +73,7 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 	}
 	call, stop := context.WithTimeout(ctx, postTimeout)
 	err := r.Poster.Post(call, c.name, d.post == pass, d.text)
+	timedOut := call.Err() != nil
 	stop()
 	if ctx.Err() != nil {
 		return d
@@ -80,7 +81,11 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 	r.online.report(ctx, "post "+string(c.name), err)
 	if err != nil {
 		c.posted = nothing
-		wait.Wake(r.reregister)
+		// An agent that is slow waits for Consul's servers. A registration would give it all checks
+		// to sync, and it would wait once for each.
+		if !timedOut {
+			wait.Wake(r.reregister)
+		}
 		return d
 	}
 	if d.post != c.posted {

@@ -28,7 +28,7 @@ func TestHealthyNode(t *testing.T) {
 				t.Errorf("%s was posted %d times in a minute, want 1 to %d", check, n, most)
 			}
 		}
-		if got := b.agent.since(cluster.CheckRole, 30*time.Second)[0].output; got != "streaming from node1, timeline 3, 120 bytes behind" {
+		if got := b.agent.since(cluster.CheckRole, 30*time.Second)[0].output; got != "streaming from node1, timeline 3" {
 			t.Errorf("role: %q", got)
 		}
 		if n := len(b.agent.since(cluster.CheckHeartbeat, 1)); n != 4 {
@@ -207,6 +207,44 @@ func TestConsulAway(t *testing.T) {
 	})
 }
 
+// A changed output makes the agent write to Consul's servers. See finding.
+func TestPassingChecksKeepTheirOutput(t *testing.T) {
+	withCheckRunner(t, asIs, func(b *fixture) {
+		advance(10 * time.Second)
+		for range 5 {
+			b.disk.set(func(d *disk) { d.free -= 1 << 30 })
+			b.database.mu.Lock()
+			b.database.role.LagBytes += 1 << 20
+			b.database.mu.Unlock()
+			advance(5 * time.Second)
+		}
+		for check := range cluster.Checks() {
+			posts := b.agent.since(check, 5*time.Second)
+			if first, last := posts[0], posts[len(posts)-1]; !last.ok || last.output != first.output {
+				t.Errorf("%s changed from %+v to %+v", check, first, last)
+			}
+		}
+	})
+}
+
+// A registration would give a stalled agent every check to sync.
+func TestStalledAgentGetsNoRegistration(t *testing.T) {
+	withCheckRunner(t, asIs, func(b *fixture) {
+		set := func(stalled bool) { b.agent.mu.Lock(); b.agent.stalled = stalled; b.agent.mu.Unlock() }
+		advance(10 * time.Second)
+		set(true)
+		advance(9 * time.Second)
+		set(false)
+		advance(postTimeout + repostSoon)
+		if n := len(b.agent.registered); n != 1 {
+			t.Errorf("registered %d times, want once", n)
+		}
+		if len(b.agent.since(cluster.CheckPort, 19*time.Second)) == 0 {
+			t.Error("no post after the stall")
+		}
+	})
+}
+
 // A standby's role check does not fail in a failover in which it needs two seconds to reconnect.
 func TestRegularFailoverDoesNotFlap(t *testing.T) {
 	withCheckRunner(t, asIs, func(b *fixture) {
@@ -231,7 +269,7 @@ func TestRegularFailoverDoesNotFlap(t *testing.T) {
 				t.Errorf("the role failed, or its TTL ended, at %s: %s", p.at, p.output)
 			}
 		}
-		if last := posts[len(posts)-1]; last.output != "streaming from node3, timeline 4, 120 bytes behind" {
+		if last := posts[len(posts)-1]; last.output != "streaming from node3, timeline 4" {
 			t.Errorf("at the end: %q", last.output)
 		}
 	})

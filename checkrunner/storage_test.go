@@ -69,14 +69,14 @@ func TestStorage(t *testing.T) {
 			ok     bool
 			output string
 		}{
-			{func(*disk) {}, true, "takes writes, 10240 MB are free"},
-			{func(d *disk) { d.free = 65 << 20 }, true, "takes writes, 65 MB are free"},
+			{func(*disk) {}, true, "takes writes"},
+			{func(d *disk) { d.free = 65 << 20 }, true, "takes writes"},
 			{func(d *disk) { d.free = 5 << 20 }, false, "is full: 5 MB are free"},
 			{func(d *disk) { d.free = 100 << 20 }, false, "is full: 100 MB are free"},
 			{func(d *disk) { d.err = &os.PathError{Op: "write", Err: syscall.ENOSPC} }, false, "takes no writes: no space left on device"},
 			{func(d *disk) { d.err = syscall.EROFS }, false, "takes no writes: read-only file system"},
 			{func(d *disk) { d.err = nil }, false, "is full: 100 MB are free"},
-			{func(d *disk) { d.free = 200 << 20 }, true, "takes writes, 200 MB are free"},
+			{func(d *disk) { d.free = 200 << 20 }, true, "takes writes"},
 		} {
 			b.disk.set(step.change)
 			advance(4 * time.Second)
