@@ -146,10 +146,12 @@ func Run(ctx context.Context, o Options) error {
 		all.Go(func() { r.appLoop(ctx, c) })
 	}
 
-	registered := make(chan struct{})
-	all.Go(func() { r.register(ctx, registered) })
+	// The posts begin even if the registration fails. An agent with a full disk refuses it, but
+	// applies posts to the checks that it has.
+	tried := make(chan struct{})
+	all.Go(func() { r.register(ctx, tried) })
 	select {
-	case <-registered:
+	case <-tried:
 	case <-ctx.Done():
 		return nil
 	}
@@ -279,10 +281,15 @@ func sameLeader(a, b cluster.Leader) bool {
 	return a.Node == b.Node && a.Epoch == b.Epoch && a.Held == b.Held && a.Ready == b.Ready
 }
 
-// register registers the checks and closes first. It registers them again when a TTL changes, when
-// the servers are out of sync, and after a failed post, because the agent may have lost them.
-func (r *runner) register(ctx context.Context, first chan struct{}) {
+// register registers the checks, and closes tried after the first attempt. It registers them again
+// when a TTL changes, when the servers are out of sync, and after a failed post, because the agent
+// may have lost them.
+func (r *runner) register(ctx context.Context, tried chan struct{}) {
 	for ctx.Err() == nil {
+		select {
+		case <-r.reregister: // this attempt serves the requests so far
+		default:
+		}
 		ttls := map[cluster.Check]time.Duration{}
 		for name := range r.checks {
 			ttls[name] = r.ttl(name)
@@ -291,13 +298,13 @@ func (r *runner) register(ctx context.Context, first chan struct{}) {
 		err := r.Poster.Register(call, ttls)
 		cancel()
 		r.online.report(ctx, "register", err)
+		if tried != nil {
+			close(tried)
+			tried = nil
+		}
 		if err != nil {
 			_ = wait.Sleep(ctx, retryEvery)
 			continue
-		}
-		if first != nil {
-			close(first)
-			first = nil
 		}
 		select {
 		case <-ctx.Done():

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"maps"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -25,6 +26,7 @@ type agent struct {
 	mu         sync.Mutex
 	start      time.Time
 	down       error
+	diskFull   bool // it applies posts but no registration, and answers both with an error
 	stalled    bool // posts time out
 	registered []map[cluster.Check]time.Duration
 	posts      map[cluster.Check][]post
@@ -34,6 +36,9 @@ type agent struct {
 func (a *agent) Register(_ context.Context, ttls map[cluster.Check]time.Duration) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	if a.diskFull {
+		return syscall.ENOSPC
+	}
 	if a.down == nil {
 		a.registered, a.outOfSync = append(a.registered, maps.Clone(ttls)), false
 	}
@@ -56,6 +61,9 @@ func (a *agent) Post(ctx context.Context, c cluster.Check, ok bool, output strin
 	defer a.mu.Unlock()
 	if a.down == nil {
 		a.posts[c] = append(a.posts[c], post{time.Since(a.start), ok, output})
+	}
+	if a.diskFull {
+		return syscall.ENOSPC
 	}
 	return a.down
 }

@@ -245,6 +245,28 @@ func TestStalledAgentGetsNoRegistration(t *testing.T) {
 	})
 }
 
+// check-runner restarts while the agent's disk is full. The agent still has the checks.
+func TestStartWhileRegistrationFails(t *testing.T) {
+	withCheckRunner(t, func(b *fixture) { b.agent.diskFull = true }, func(b *fixture) {
+		for range 3 {
+			from := time.Since(b.agent.start)
+			advance(2 * time.Second)
+			for _, check := range cluster.SessionChecks() {
+				if posts := b.agent.since(check, from); len(posts) == 0 || !posts[0].ok {
+					t.Errorf("%s after %s: %v", check, from, posts)
+				}
+			}
+		}
+		b.agent.mu.Lock()
+		b.agent.diskFull = false
+		b.agent.mu.Unlock()
+		advance(2 * retryEvery)
+		if len(b.agent.registered) == 0 {
+			t.Error("the checks were not registered once the disk had room")
+		}
+	})
+}
+
 // A standby's role check does not fail in a failover in which it needs two seconds to reconnect.
 func TestRegularFailoverDoesNotFlap(t *testing.T) {
 	withCheckRunner(t, asIs, func(b *fixture) {
