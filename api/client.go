@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/logs"
 )
 
 // Client calls the API of other nodes. It keeps its connections open, so that
@@ -237,11 +238,17 @@ func (c *Client) open(ctx context.Context, url, who string) (io.ReadCloser, erro
 	return c.send(req, who)
 }
 
+// shortError cuts an error's text. That of a handshake can quote an impostor's whole certificate.
+type shortError struct{ error }
+
+func (e shortError) Error() string { return logs.Cut(e.error.Error(), 2*logs.Short) } // a URL comes first
+func (e shortError) Unwrap() error { return e.error }
+
 // send returns the body of a 2xx response. Any other status becomes an *Error.
 func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
 	resp, err := c.roundTrip(req)
 	if err != nil {
-		return nil, fmt.Errorf("ask %s: %w", who, err)
+		return nil, fmt.Errorf("ask %s: %w", who, shortError{err})
 	}
 	if resp.StatusCode/100 == 2 || resp.StatusCode == http.StatusSwitchingProtocols {
 		return resp.Body, nil

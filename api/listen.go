@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/logs"
 )
 
 // Limits for callers without a member's certificate. See docs/explanation/security.md.
@@ -53,7 +54,7 @@ func (s Server) Serve(ctx context.Context, l net.Listener) error {
 		ReadTimeout:       requestTimeout,
 		WriteTimeout:      replyTimeout,
 		IdleTimeout:       idleTimeout,
-		ErrorLog:          log.New(errorLog{s.Log, time.Tick(time.Second)}, "", 0),
+		ErrorLog:          log.New(newErrorLog(s.Log), "", 0),
 
 		DisableGeneralOptionsHandler: true, // "OPTIONS *" would bypass Handler and its limits
 	}
@@ -150,23 +151,19 @@ func withConn(_ context.Context, c net.Conn) context.Context {
 
 func connOf(ctx context.Context) *limitedConn { return ctx.Value(connKey{}).(*limitedConn) }
 
-// errorLog logs the errors of an http.Server. Anybody can make handshakes fail, so it logs only
-// one of those for each tick.
-type errorLog struct {
-	log  *slog.Logger
-	tick <-chan time.Time
+// errorLog logs the errors of an http.Server. Anybody can make handshakes fail, and choose much of
+// the error's text. The other errors have their own rate, so that handshakes cannot hide a panic.
+type errorLog struct{ handshakes, others *slog.Logger }
+
+func newErrorLog(log *slog.Logger) errorLog {
+	return errorLog{logs.Throttle(logs.CutValues(log, logs.Short), 1), logs.Throttle(log, 10)}
 }
 
 func (e errorLog) Write(line []byte) (int, error) {
-	text := strings.TrimSpace(string(line))
-	if !strings.Contains(text, "TLS handshake error") {
-		e.log.Error(text)
-		return len(line), nil
-	}
-	select {
-	case <-e.tick:
-		e.log.Info(text)
-	default:
+	if text := strings.TrimSpace(string(line)); strings.Contains(text, "TLS handshake error") {
+		e.handshakes.Info(text)
+	} else {
+		e.others.Error(text)
 	}
 	return len(line), nil
 }

@@ -14,6 +14,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/url"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -312,6 +313,54 @@ func TestStrangersCannotFloodTheLog(t *testing.T) {
 			t.Errorf("%d lines were logged, want 1", lines)
 		}
 	})
+}
+
+// hugeCertificate has a URI that Go cannot parse, and quotes in its error.
+func hugeCertificate(t *testing.T) *tls.Certificate {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	check(t, err)
+	cert := &x509.Certificate{URIs: []*url.URL{{Opaque: strings.Repeat("\x01", 20_000)}}}
+	der, err := x509.CreateCertificate(rand.Reader, cert, cert, key.Public(), key)
+	check(t, err)
+	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
+}
+
+func TestStrangersCannotFillTheDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, cert := openPort(t, true), hugeCertificate(t)
+		for range 30 {
+			c := p.dial(strangerAddress(0))
+			check(t, c.SetDeadline(time.Now().Add(time.Second))) // both ends of the pipe may write
+			_, _ = tls.Client(c, &tls.Config{
+				InsecureSkipVerify:   true,
+				GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil },
+			}).Read(make([]byte, 1))
+			c.Close()
+		}
+		synctest.Wait()
+		if log := p.log.String(); len(log) > 4<<10 || !strings.Contains(log, strangerAddress(0)) || !strings.Contains(log, "cannot parse URI") {
+			t.Errorf("30 handshakes logged %d bytes: %.300s", len(log), log)
+		}
+	})
+}
+
+// The errors of calls go into the log, into reports and into events.
+func TestImpostorCannotMakeErrorsLong(t *testing.T) {
+	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{*hugeCertificate(t)}})
+	check(t, err)
+	defer l.Close()
+	go func() {
+		if c, err := l.Accept(); err == nil {
+			_, _ = io.Copy(io.Discard, c)
+			c.Close()
+		}
+	}()
+	n := cluster.Node{Name: "n2", Address: "127.0.0.1"}
+	n.Ports.API = l.Addr().(*net.TCPAddr).Port
+	err = clientOf(t, issueNodeCerts(t, newCA(t), "n1", "127.0.0.1")).Ping(t.Context(), n)
+	if text := fmt.Sprint(err); len(text) > 1<<10 || !strings.Contains(text, "cannot parse URI") {
+		t.Errorf("the error has %d bytes: %.300s", len(text), text)
+	}
 }
 
 // By default, Go tries up to 100 signatures to find a path through a client's certificates. With

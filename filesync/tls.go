@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/logs"
 )
 
 // bepProtocol is what Syncthing's peers agree on during the handshake.
@@ -17,6 +18,7 @@ const bepProtocol = "bep/1.0"
 // tlsConfig serves both directions. It lets in the valid certificates of managers and runners. The
 // network then checks that the certificate has the name, key and kind of a member.
 func (o Options) tlsConfig() *tls.Config {
+	o.Logger = logs.Throttle(logs.CutValues(o.Logger, logs.Short), 1) // anybody can begin a handshake
 	return &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return o.leaf() },

@@ -3,6 +3,7 @@ package filesync
 import (
 	"crypto/tls"
 	"crypto/x509"
+	"log/slog"
 	"maps"
 	"net"
 	"strconv"
@@ -191,5 +192,23 @@ func TestOnlyCertificatesOfManagersAndRunnersPass(t *testing.T) {
 		if err := o.verify(tls.ConnectionState{PeerCertificates: []*x509.Certificate{leaf}}); (err == nil) != want {
 			t.Errorf("units %q: %v", units, err)
 		}
+	}
+}
+
+func TestStrangersCannotFillTheDisk(t *testing.T) {
+	_, s := newTestNodes(t, "a")
+	a := s[0]
+	var log strings.Builder
+	a.opts.Logger = slog.New(slog.NewTextHandler(&log, nil))
+	a.run()
+	cert, _ := newAuthority(t).issue(t, "stranger"+strings.Repeat("\x01", 50_000), time.Now().Add(time.Hour))
+	for range 30 {
+		if handshake(t, a, cert) == nil {
+			t.Fatal("the certificate passed")
+		}
+	}
+	a.stop()
+	if text := log.String(); len(text) > 8<<10 || !strings.Contains(text, "stranger") || !strings.Contains(text, "unknown authority") {
+		t.Errorf("30 handshakes logged %d bytes: %.500s", len(text), text)
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services"
 )
@@ -36,8 +37,11 @@ func (h *Host) logger() *slog.Logger {
 	if file := h.logFile(); file != nil {
 		out = slog.NewMultiHandler(out, slog.NewTextHandler(file, nil))
 	}
-	return slog.New(out)
+	return logs.CutValues(slog.New(out), maxValueBytes)
 }
+
+// maxValueBytes limits each value in the log. It fits a stack trace.
+const maxValueBytes = 16 << 10
 
 // logFile opens cluster.log, or returns nil if it is not writable. That is the case for
 // postgres-helper on a real host, because PostgreSQL's user is not in the group understudy.

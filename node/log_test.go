@@ -49,3 +49,12 @@ func TestLogFollowsNoLink(t *testing.T) {
 		t.Error("the link's target was created")
 	}
 }
+
+func TestLogCutsLongValues(t *testing.T) {
+	h := Host{Layout: config.Layout{Log: t.TempDir()}}
+	h.logger().With("node", "a").Info("failed", "error", fmt.Errorf("cause %s", strings.Repeat("x", 1<<20)), "epoch", 7)
+	text, err := os.ReadFile(filepath.Join(h.Layout.Log, "cluster.log"))
+	if err != nil || len(text) > 17<<10 || !bytes.Contains(text, []byte(`node=a error="cause x`)) || !bytes.HasSuffix(text, []byte(" epoch=7\n")) {
+		t.Errorf("the log has %d bytes: %.200s; %v", len(text), text, err)
+	}
+}

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/monitor/password"
 )
 
@@ -66,6 +67,7 @@ func newGate(users func(context.Context) map[string]cluster.User, log *slog.Logg
 	sessions, _ := lru.New[string, session](maxSessions) // fails only for a size of zero
 	failures, _ := lru.New[netip.Prefix, *rate.Limiter](maxAddresses)
 	turns, _ := lru.New[netip.Prefix, *sync.Mutex](maxAddresses)
+	log = logs.Throttle(log, 2*maxFailures) // a stranger may have any number of addresses
 	return &gate{users: users, log: log, sessions: sessions, failures: failures, turns: turns, failureEvery: failureEvery}
 }
 

@@ -2,6 +2,7 @@ package dashboard
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
@@ -10,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -157,6 +159,19 @@ func TestGuessingIsLimited(t *testing.T) {
 	if got := f.call("10.0.0.9", "POST /sign-in", "user=nobody&password=").Code; got != http.StatusUnauthorized {
 		t.Errorf("an unknown user without a password: %d", got)
 	}
+}
+
+func TestGuessingCannotFloodTheLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		g := newGate(func(context.Context) map[string]cluster.User { return nil }, slog.New(slog.NewTextHandler(&log, nil)))
+		for i := range 11 {
+			_, _ = g.verify(&http.Request{RemoteAddr: fmt.Sprintf("10.0.0.%d:1234", i)}, "anna", "wrong")
+		}
+		if lines := strings.Count(log.String(), "\n"); lines != 10 {
+			t.Errorf("%d lines were logged, want 10", lines)
+		}
+	})
 }
 
 func TestBusyAddressDoesNotDelayOthers(t *testing.T) {
