@@ -69,7 +69,7 @@ func (j *joining) copyConfig(ctx context.Context) error {
 	syncer.Event = j.progress
 	// The active node refuses this host until it has seen the new member.
 	if err := waitFor(ctx, func(ctx context.Context) (bool, string) {
-		view, err := reg.Store.View(ctx)
+		view, err := checkedView(ctx, reg)
 		active, ok := view.Active()
 		if err != nil || !ok {
 			return false, fmt.Sprintf("no node is known to be active (%v)", err)

@@ -117,9 +117,18 @@ func (r Removal) writeTombstone(ctx context.Context, name string) error {
 	})
 }
 
+// checkedView reads a view for a caller that dials its members.
+func checkedView(ctx context.Context, reg *registry.Client) (cluster.View, error) {
+	view, err := reg.Store.View(ctx)
+	if err != nil {
+		return view, err
+	}
+	return view, view.CheckMembers()
+}
+
 // handOver switches over to the best other manager if name is active.
 func (r Removal) handOver(ctx context.Context, name string) error {
-	view, err := r.Registry.Store.View(ctx)
+	view, err := checkedView(ctx, r.Registry)
 	if err != nil || view.Leader.Node != name || !view.Leader.Held {
 		return err
 	}
@@ -186,7 +195,7 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	if !r.answers(ctx, n) {
 		return ErrSkipped
 	}
-	view, err := r.Registry.Store.View(ctx)
+	view, err := checkedView(ctx, r.Registry)
 	if err != nil {
 		return err
 	}
