@@ -50,9 +50,15 @@ const jobsOwnerSQL = `if (select nspowner from pg_namespace where nspname = '` +
 	raise 'the schema ` + JobsSchema + ` belongs to another role; drop or rename it';
 end if;`
 
+// jobsSQL refuses a role that somebody else may have created. From PostgreSQL 16 on, a user with
+// CREATEROLE keeps the admin option of the roles that it creates.
 const jobsSQL = `do $$ begin
 	if to_regrole('` + JobsRole + `') is null then
 		create role ` + JobsRole + ` login;
+	end if;
+	if exists (select from pg_authid r where rolname = '` + JobsRole + `' and (rolpassword is not null or exists (
+		select from pg_auth_members m join pg_authid a on a.oid = m.member where m.roleid = r.oid and m.admin_option and not a.rolsuper))) then
+		raise 'the role ` + JobsRole + ` has a password, or an administrator who is no superuser; drop it, or remove those if you trust it';
 	end if;
 	if not has_database_privilege('` + JobsRole + `', current_database(), 'connect') then
 		execute format('grant connect on database %I to ` + JobsRole + `', current_database());

@@ -79,3 +79,23 @@ func TestJobQueueRefusesASwappedDatabase(t *testing.T) {
 		t.Errorf("a session in the forged database: got %v", err)
 	}
 }
+
+// From PostgreSQL 16 on, whoever creates a role administers it.
+func TestJobQueueRefusesTheApplicationsRole(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.sql(t, "create role app; create role understudy_jobs login")
+	for _, c := range []struct {
+		change  string
+		refused bool
+	}{
+		{"grant understudy_jobs to app with admin option", true},
+		{"revoke admin option for understudy_jobs from app; alter role understudy_jobs password 'known'", true},
+		{"alter role understudy_jobs password null", false}, // an operator may add ordinary members
+	} {
+		a.sql(t, c.change)
+		if _, err := a.Access.OpenJobs(ctxOf(t), "postgres"); (err != nil) != c.refused {
+			t.Errorf("after %q: got %v", c.change, err)
+		}
+	}
+}
