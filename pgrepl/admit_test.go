@@ -2,6 +2,7 @@ package pgrepl_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -222,6 +223,9 @@ func TestQuorumIsInEffect(t *testing.T) {
 	}
 	if _, err := b.Replication.Detach(ctx); err != nil {
 		t.Error(err)
+	}
+	if err := a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"*"}, K: 1}); !errors.Is(err, cluster.ErrName) {
+		t.Errorf("a member with an invalid name: got %v", err)
 	}
 	if err := a.Replication.SetQuorum(ctx, cluster.Quorum{Members: both, K: 3}); err == nil {
 		t.Error("SetQuorum accepted 3 of 2 members")

@@ -229,7 +229,7 @@ func parseDynamic(text string) dynamic {
 		if !ok {
 			continue
 		}
-		value = strings.ReplaceAll(strings.TrimSuffix(value, "'"), "''", "'")
+		value = confUnescape.Replace(strings.TrimSuffix(value, "'"))
 		switch name {
 		case "primary_conninfo":
 			d.conninfo = value

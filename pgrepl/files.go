@@ -177,7 +177,12 @@ func exists(path string) bool {
 }
 
 // confQuote quotes a value for a PostgreSQL configuration file.
-func confQuote(v string) string { return "'" + strings.ReplaceAll(v, "'", "''") + "'" }
+func confQuote(v string) string { return "'" + confEscape.Replace(v) + "'" }
+
+var (
+	confEscape   = strings.NewReplacer(`'`, `''`, `\`, `\\`, "\n", `\n`, "\r", `\r`)
+	confUnescape = strings.NewReplacer(`''`, `'`, `\\`, `\`, `\n`, "\n", `\r`, "\r")
+)
 
 func (u *systemUser) readOptional(file string) (string, error) {
 	text, err := u.ReadFile(file)

@@ -202,3 +202,13 @@ func TestEveryRequiredSettingIsOurs(t *testing.T) {
 		}
 	}
 }
+
+func TestValuesStayOnTheirLine(t *testing.T) {
+	const value = "a\\'\nb = 'c\\n\r"
+	if got, want := confQuote(value), `'a\\''\nb = ''c\\n\r'`; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	if d := (dynamic{conninfo: value, standbys: value}); parseDynamic(d.text()) != d {
+		t.Errorf("%q was read as %+v", d.text(), parseDynamic(d.text()))
+	}
+}

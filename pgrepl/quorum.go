@@ -104,6 +104,11 @@ func (r *Replication) SetQuorum(ctx context.Context, q cluster.Quorum) (err erro
 	if q.K < 0 || q.K > len(q.Members) {
 		return fmt.Errorf("invalid quorum: %d of %d members", q.K, len(q.Members))
 	}
+	for _, name := range q.Members {
+		if err := cluster.CheckName(name); err != nil && name != Nobody {
+			return err
+		}
+	}
 	d, err := r.settings.readDynamic()
 	if err != nil {
 		return err
