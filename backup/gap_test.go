@@ -38,8 +38,8 @@ func TestRestoreOfAnIdleTimeBeforeAGap(t *testing.T) {
 	n.backUpTable(t)
 	n.execute(t, "insert into t values ('kept')")
 	time.Sleep(time.Second)
+	idle := n.saveFilesNow(t) // first, because PostgreSQL may write to the next segment by itself
 	n.archiveAll(t)
-	idle := n.saveFilesNow(t)
 	n.execute(t, "insert into t values ('in the gap')")
 	lost := time.Now()
 	inGap := n.saveFilesNow(t)
