@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path"
+	"strings"
 	"syscall"
 	"time"
 
@@ -318,6 +319,9 @@ const unknownStamp = 2
 
 func (j *job) replace() error {
 	name, exists := j.New.Name, j.Old.State == replica.Present
+	if j.onDir && !j.New.IsDir() {
+		j.removeTempsIn(name)
+	}
 	switch stays := j.onDir && j.session.holdsOnlyIgnored(j.root, name); {
 	case stays && j.temp == "":
 		j.session.small.add(name, deep) // the scan notes the remnant
@@ -347,6 +351,17 @@ func (j *job) replace() error {
 		j.temp = ""
 	}
 	return err
+}
+
+// removeTempsIn removes the temporary files in a directory that goes away. One stays behind if its
+// directory is renamed, or its disk fails, while it is written. No scan of this process removes it.
+func (j *job) removeTempsIn(dir string) {
+	bases, _ := j.root.List(dir)
+	for _, base := range bases {
+		if strings.HasPrefix(base, tempMark) {
+			_ = j.root.Remove(path.Join(dir, base)) // or the step fails, and is tried again
+		}
+	}
 }
 
 func (j *job) removeTemp() {

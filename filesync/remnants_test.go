@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+	"time"
 )
 
 // ignoring starts the active node a and its standby b with these patterns.
@@ -120,4 +121,15 @@ func TestAnIgnoredMountSurvivesTheRenameOfItsParent(t *testing.T) {
 	b.stillHas("anna/archive/2025", "on the share")
 	a.sendTo(b)
 	inSync(t, 1, b)
+}
+
+// A temporary file stays behind if its directory is renamed, or its disk fails, while it is written.
+func TestALostTemporaryFileDoesNotKeepItsDirectory(t *testing.T) {
+	_, a, b := ignoring(t)
+	a.write("dir/synced", "1")
+	a.sendTo(b)
+	must(t, os.WriteFile(b.path(b.engine.folders[0].tempName("dir/synced")), nil, 0o600))
+	must(t, os.RemoveAll(a.path("dir")))
+	must(t, a.wait(time.Minute, b))
+	allHave(t, a.contents(), b)
 }
