@@ -80,6 +80,7 @@ func TestPromotionPassesASessionThatHangs(t *testing.T) {
 
 	_, err = b.Replication.Detach(ctx)
 	must(t, err)
+	must(t, b.Access.AllowClients(ctx, false)) // as a minority does
 	must(t, b.PreparePromotion(ctx, "2", []string{"node-a"}, cluster.Quorum{}))
 	_, err = b.Replication.Promote(ctx)
 	must(t, err)

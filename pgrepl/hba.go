@@ -82,8 +82,8 @@ func (c *Config) identText(managers []string, original string) string {
 }
 
 // AllowClients allows or denies client connections. While clients are denied, only understudy's
-// sessions and standbys can connect. A call that denies them returns when no client session is
-// left.
+// sessions and standbys can connect. A call that denies them returns when no client session can
+// run another statement.
 //
 // Without a server it writes the rules for the next start, and the error wraps ErrNotRunning.
 func (a *Access) AllowClients(ctx context.Context, open bool) error {
@@ -97,7 +97,7 @@ func (a *Access) AllowClients(ctx context.Context, open bool) error {
 	if open {
 		return nil
 	}
-	if err := a.terminateClients(ctx, 0); err != nil {
+	if err := a.terminateClients(ctx); err != nil {
 		return fmt.Errorf("deny clients: end client sessions: %w", err)
 	}
 	return nil
@@ -169,14 +169,17 @@ func (a *Access) clientsAllowed() (open bool, err error) {
 const clients = `from pg_stat_activity where usename is distinct from '` + AdminRole + `' and pid <> pg_backend_pid()
 	and (backend_type = 'client backend' or backend_type = 'walsender' and usename is distinct from '` + ReplicaRole + `')`
 
-// terminateClients ends client sessions, and waits until none is left. If patience is not zero, it
-// waits no longer than that for them to exit. It misses a session that began to authenticate under
-// the old rules, if that shows up only after the others have ended.
-func (a *Access) terminateClients(ctx context.Context, patience time.Duration) error {
+// terminateClients ends client sessions until none is left. It misses a session that began to
+// authenticate under the old rules, if that shows up only after the others have ended.
+//
+// A session may hang for minutes, as in a dblink to a silent host. A standby waits only a second
+// for it: it cannot write there, and it exits before its next statement.
+func (a *Access) terminateClients(ctx context.Context) error {
 	began := time.Now()
 	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		var n int
-		err := a.sessions.row(ctx, "select count(pg_terminate_backend(pid)) "+clients, nil, &n)
-		return n == 0 || patience > 0 && time.Since(began) > patience, err
+		var standby bool
+		err := a.sessions.row(ctx, "select count(pg_terminate_backend(pid)), pg_is_in_recovery() "+clients, nil, &n, &standby)
+		return n == 0 || standby && time.Since(began) > time.Second, err
 	})
 }

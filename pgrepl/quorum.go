@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -67,9 +66,7 @@ func (s *Server) PreparePromotion(ctx context.Context, t cluster.FencingToken, n
 	if err := s.Access.applyHBA(ctx, false, setQuorum); err != nil {
 		return err
 	}
-	// A session may hang for minutes, as in a dblink to a silent host. On a standby it cannot write,
-	// and it exits before its next statement.
-	return s.Access.terminateClients(ctx, time.Second)
+	return s.Access.terminateClients(ctx)
 }
 
 // priorityList formats the setting through which SetQuorum changes k.
