@@ -3,6 +3,7 @@ package cluster
 import (
 	"fmt"
 	"io/fs"
+	"math"
 	"net/url"
 	"strings"
 	"time"
@@ -62,10 +63,15 @@ func (r FilesReport) StaleReason(hasFolders bool) string {
 	return ""
 }
 
-// ForElection returns what an election compares. A node whose syncing fails ranks last.
+// ForElection returns what an election compares. A node that cannot tell what it lacks ranks last.
+// A node with a problem ranks after those that know what they lack, unless it is complete.
 func (r FilesReport) ForElection() (complete Tri, lacks int) {
-	if r.Problem != "" {
-		return Unknown, 0
+	neverCompared := r.Complete == Unknown && len(r.Folders) > 0 && len(r.Peers) == 0
+	switch {
+	case r.Broken, neverCompared:
+		return Unknown, math.MaxInt32
+	case r.Problem != "" && r.Complete != Yes:
+		return Unknown, r.Lacks.Changes
 	}
 	return r.Complete, r.Lacks.Changes
 }
