@@ -22,6 +22,8 @@ const (
 	recoveryRestarts = 3
 	// caughtUpLag is how many bytes a standby may be behind to join the sync set or to take over.
 	caughtUpLag = 16 << 20
+	// signalAfter is how long a fence relies on the unit manager alone.
+	signalAfter = 100 * time.Millisecond
 )
 
 // localDatabase starts, stops and observes PostgreSQL on this node, and remembers what it saw.
@@ -61,7 +63,9 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 			db.Running = cluster.Unknown
 		}
 	} else if db.Running == cluster.Unknown {
-		if unit, err := d.Units.Observe(ctx, d.PostgresUnit); err == nil && unit.Running == cluster.No {
+		try, cancel := context.WithTimeout(ctx, observeTimeout)
+		defer cancel()
+		if unit, err := d.Units.Observe(try, d.PostgresUnit); err == nil && unit.Running == cluster.No {
 			db.Running = cluster.No
 		}
 	}
@@ -250,12 +254,12 @@ func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, on
 	if !d.Kind.HasDatabase() {
 		return nil
 	}
+	signal, cancelSignal := d.signalSoon(ctx, timeout)
+	defer cancelSignal()
 	began := time.Now()
 	if err := d.stopUnit(ctx, timeout, onKill); err != nil {
 		// While the host shuts down, polkit is gone, and systemd refuses. A signal still works.
-		try, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
-		defer cancel()
-		if pid, bySignal := d.Postgres.StopServer(try, timeout); pid == 0 || bySignal != nil {
+		if pid, bySignal := signal(); pid == 0 || bySignal != nil {
 			return fmt.Errorf("fence: %w", errors.Join(err, bySignal))
 		}
 	}
@@ -265,6 +269,29 @@ func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, on
 	d.mayBePrimary.Store(false)
 	d.Log.Info("fenced", "took", time.Since(began))
 	return nil
+}
+
+// signalSoon stops the server through postgres-helper after signalAfter, because systemd or polkit
+// may hang. A server that is shutting down already ignores the signal. signal sends it at once,
+// unless it has been sent, and waits for the result of StopServer.
+func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration) (signal func() (int, error), cancel context.CancelFunc) {
+	ctx, cancel = context.WithCancel(ctx)
+	now, done := make(chan struct{}), make(chan struct{})
+	var pid int
+	var err error
+	go func() {
+		defer close(done)
+		if err = wait.SleepOrWake(ctx, signalAfter, now); err == nil {
+			try, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
+			defer cancel()
+			pid, err = d.Postgres.StopServer(try, timeout)
+		}
+	}()
+	return func() (int, error) {
+		close(now)
+		<-done
+		return pid, err
+	}, cancel
 }
 
 // promote ends recovery. If it fails, the server counts as a primary until it has stopped.
@@ -297,7 +324,9 @@ func (d *localDatabase) stopUnit(ctx context.Context, timeout time.Duration, onK
 		return nil
 	}
 	d.Log.Warn("PostgreSQL's unit has not stopped; killing it", "timeout", timeout, "error", err)
-	if err := d.Units.Kill(ctx, d.PostgresUnit); err != nil {
+	kill, cancel := context.WithTimeout(ctx, observeTimeout)
+	defer cancel()
+	if err := d.Units.Kill(kill, d.PostgresUnit); err != nil {
 		return err
 	}
 	onKill()

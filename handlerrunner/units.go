@@ -93,10 +93,10 @@ func (u *appUnits) stop(ctx context.Context, units []string) error {
 }
 
 // stopOne waits for a unit once, and then only briefly. It may be waiting for the database, which
-// the driver starts next.
+// the driver starts next. The query for a unit that has stopped is brief too: systemd may hang.
 func (u *appUnits) stopOne(ctx context.Context, unit string) error {
 	u.mu.Lock()
-	hasWaited := u.stopping[unit]
+	hasWaited := u.stopping[unit] || u.stopped[unit]
 	u.mu.Unlock()
 	if !hasWaited {
 		return u.ensure(ctx, unit, false)

@@ -260,7 +260,7 @@ func (h *host) hold(until time.Time) {
 		h.w.mu.Lock()
 		defer h.w.mu.Unlock()
 		switch {
-		case until.IsZero(), h.noWatcher, h.units.refuses:
+		case until.IsZero(), h.noWatcher:
 		case h.handler != nil && h.handler.state.get().Paused:
 			h.w.violation("the dead man's switch of %s fires in a pause", h.name)
 		case h.pg.running && !h.pg.outside && !h.dead && !h.frozen():

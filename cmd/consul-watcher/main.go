@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/deadman"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/watcher"
 )
@@ -90,18 +91,43 @@ func guard(ctx context.Context, l config.Layout, log *slog.Logger) {
 		if units == nil {
 			units = f.Units(l)
 		}
-		return fence(ctx, f, units, log)
+		return fence(ctx, f, units, helper.NewClient(l.Helper()), log)
 	})
 }
 
+const (
+	// signalAfter is how long a fence relies on the unit manager alone.
+	signalAfter = 50 * time.Millisecond
+	// signalTimeout bounds the call to postgres-helper.
+	signalTimeout = 2 * time.Second
+)
+
+// server is PostgreSQL, as postgres-helper reaches it.
+type server interface {
+	StopServer(ctx context.Context, timeout time.Duration) (pid int, err error)
+}
+
 // fence kills PostgreSQL, and stops the leader's units. It logs last, because the disk may hang.
-func fence(ctx context.Context, f node.Fence, units node.Units, log *slog.Logger) error {
+//
+// If systemd or polkit hangs or refuses, postgres-helper kills the server. The fence still needs
+// systemd to succeed, so that the switch retries until the leader's units can stop.
+func fence(ctx context.Context, f node.Fence, units node.Units, pg server, log *slog.Logger) error {
 	if f.Postgres == "" {
 		return nil
 	}
+	signal := sync.OnceFunc(func() {
+		ctx, cancel := context.WithTimeout(ctx, signalTimeout)
+		defer cancel()
+		if pid, err := pg.StopServer(ctx, 0); pid != 0 || err != nil {
+			log.Warn("PostgreSQL killed by signal: the unit manager is slow, or refuses", "pid", pid, "error", err)
+		}
+	})
+	timer := time.AfterFunc(signalAfter, signal)
 	err := units.Kill(ctx, f.Postgres, syscall.SIGKILL)
+	timer.Stop()
 	defer log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node", "error", err)
 	if err != nil {
+		signal()
 		return err
 	}
 	for _, unit := range f.Leader {

@@ -2,12 +2,14 @@ package main
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"sync"
 	"syscall"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/understudy-ha/understudy/node"
 )
@@ -40,14 +42,47 @@ func (u *recordedUnits) Kill(_ context.Context, unit string, _ syscall.Signal) e
 	return u.record("kill " + unit)
 }
 
+func (u *recordedUnits) StopServer(context.Context, time.Duration) (int, error) {
+	return 7, u.record("signal")
+}
+
 func TestFenceDoesNotWaitForTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log, units := slog.New(hungLog{until: t.Context().Done()}), &recordedUnits{}
-		go fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer", "worker"}}, units, log)
+		go fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer", "worker"}}, units, units, log)
 		synctest.Wait()
 		slices.Sort(units.calls)
 		if want := []string{"kill postgresql", "stop mailer", "stop worker"}; !slices.Equal(units.calls, want) {
 			t.Errorf("got %q, want %q", units.calls, want)
 		}
 	})
+}
+
+// refusingUnits refuses a kill after a while.
+type refusingUnits struct {
+	node.Units
+	after time.Duration
+}
+
+func (u refusingUnits) Kill(context.Context, string, syscall.Signal) error {
+	time.Sleep(u.after)
+	return errors.New("access denied")
+}
+
+func TestFenceWithoutSystemd(t *testing.T) {
+	for _, after := range []time.Duration{0, time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			pg, done := &recordedUnits{}, make(chan error)
+			go func() {
+				done <- fence(t.Context(), node.Fence{Postgres: "postgresql"}, refusingUnits{after: after}, pg, slog.New(slog.DiscardHandler))
+			}()
+			time.Sleep(100 * time.Millisecond)
+			pg.mu.Lock()
+			calls := slices.Clone(pg.calls)
+			pg.mu.Unlock()
+			if err := <-done; err == nil || !slices.Equal(calls, []string{"signal"}) {
+				t.Errorf("systemd refuses after %s: the fence called %q, and returned %v", after, calls, err)
+			}
+		})
+	}
 }
