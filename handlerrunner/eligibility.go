@@ -85,8 +85,8 @@ func (e *eligibility) warning() string {
 
 // electionWarning is warning, including units and checks that fail now. Those in maintenance count
 // too: clients are better off on a node whose application works.
-func (e *eligibility) electionWarning(ctx context.Context) string {
-	return cmp.Or(e.units.currentProblem(ctx, e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
+func (e *eligibility) electionWarning() string {
+	return cmp.Or(e.units.problem(e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
 }
 
 // staleFiles returns why this node may have stale files, or "". The last active node has the newest

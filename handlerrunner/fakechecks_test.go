@@ -42,6 +42,10 @@ var applicationCommands = map[string]func(*world, *host, []string) error{
 		h.check.Store(&fakeCheck{passesAt: time.Now().Add(d)})
 		return err
 	},
+	"query-takes": func(_ *world, h *host, args []string) (err error) {
+		h.units.queryTakes, err = time.ParseDuration(args[0])
+		return err
+	},
 	"maintenance-on": func(w *world, _ *host, args []string) error {
 		w.reg.view.Info.Maintenance = &cluster.Maintenance{Units: args}
 		return nil

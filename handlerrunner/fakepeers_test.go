@@ -45,7 +45,11 @@ func (p *fakePeers) Detach(ctx context.Context, node cluster.Node, epoch cluster
 	if delay := p.h.w.hosts[node.Name].answerTakes; delay > 0 && wait.Sleep(ctx, delay) != nil {
 		return election.Answer{}, ctx.Err()
 	}
-	return handler.Detach(ctx, p.h.name, epoch, seen)
+	a, err := handler.Detach(ctx, p.h.name, epoch, seen)
+	if ctx.Err() != nil { // as the HTTP client does
+		return election.Answer{}, ctx.Err()
+	}
+	return a, err
 }
 
 func (p *fakePeers) OfferWAL(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.WALOffer, error) {

@@ -13,6 +13,8 @@ var _ Units = (*fakeUnits)(nil)
 
 // fakeUnits are PostgreSQL and the manager's own units.
 type fakeUnits struct {
+	queryTakes time.Duration
+
 	h     *host
 	up    map[string]bool
 	stuck map[string]bool          // can be neither started nor stopped
@@ -144,7 +146,15 @@ func (u *fakeUnits) run(unit string) bool {
 	return u.up[unit]
 }
 
-func (u *fakeUnits) Observe(_ context.Context, unit string) (UnitState, error) {
+func (u *fakeUnits) Observe(ctx context.Context, unit string) (UnitState, error) {
+	u.h.w.mu.Lock()
+	takes := u.queryTakes
+	u.h.w.mu.Unlock()
+	if takes > 0 {
+		if err := u.h.elapse(ctx, takes); err != nil {
+			return UnitState{}, err
+		}
+	}
 	u.h.w.mu.Lock()
 	defer u.h.w.mu.Unlock()
 	if u.h.dead {

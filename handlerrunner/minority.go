@@ -130,7 +130,7 @@ func (m *minority) describe(ctx context.Context, a election.Answer) (election.An
 	if mode := view.Options(m.Node).Get("minority_mode"); mode != string(cluster.MinorityActive) {
 		a.NotReady = "its minority_mode is " + mode
 	} else {
-		a.Warning = cmp.Or(m.eligibility.electionWarning(ctx), m.eligibility.staleFiles())
+		a.Warning = cmp.Or(m.eligibility.electionWarning(), m.eligibility.staleFiles())
 	}
 	return a, nil
 }

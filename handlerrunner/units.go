@@ -227,11 +227,12 @@ func (u *appUnits) wasRunning(unit string) cluster.Tri {
 	return u.running[unit]
 }
 
-// problem describes the first of the units that does not run steadily, or returns "". A unit that
-// restarts again and again runs at times, so a recent failure counts too.
-func (u *appUnits) problem(units []string, running func(unit string) cluster.Tri) string {
+// problem describes the first of the units that does not run steadily, or returns "". It uses the
+// driver's last observation, so it never waits for systemd. A unit that restarts again and again
+// runs at times, so a recent failure counts too.
+func (u *appUnits) problem(units []string) string {
 	for _, unit := range units {
-		if running(unit) != cluster.Yes {
+		if u.wasRunning(unit) != cluster.Yes {
 			return fmt.Sprintf("its unit %s does not run", unit)
 		}
 		u.mu.Lock()
@@ -244,18 +245,7 @@ func (u *appUnits) problem(units []string, running func(unit string) cluster.Tri
 	return ""
 }
 
-// lastProblem is problem, by the driver's last observation. It ignores units in maintenance.
+// lastProblem is like problem, but ignores units in maintenance.
 func (u *appUnits) lastProblem(units []string) string {
-	return u.problem(u.view.get().Maintenance().Outside(units), u.wasRunning)
-}
-
-// currentProblem is problem, by what the unit manager says now.
-func (u *appUnits) currentProblem(ctx context.Context, units []string) string {
-	return u.problem(units, func(unit string) cluster.Tri {
-		state, err := u.Units.Observe(ctx, unit)
-		if err != nil {
-			return cluster.Unknown
-		}
-		return state.Running
-	})
+	return u.problem(u.view.get().Maintenance().Outside(units))
 }

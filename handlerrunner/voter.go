@@ -88,7 +88,7 @@ func (v *voter) detach(ctx context.Context, epoch cluster.Epoch, leaderIndex uin
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
 	a.Complete = v.db.isComplete(ctx)
-	a.NotReady, a.Warning = v.eligibility.notReadyReason(), v.eligibility.electionWarning(ctx)
+	a.NotReady, a.Warning = v.eligibility.notReadyReason(), v.eligibility.electionWarning()
 	return a, nil
 }
 
