@@ -103,7 +103,7 @@ func (s *Settings) checkSharedNames(ctx context.Context, settings cluster.Option
 		if !slices.Contains(allowed, name) {
 			return fmt.Errorf("%q is not a setting for tuning or logging; root can set others under postgres.parameters in understudy.yaml", name)
 		}
-		if strings.Contains(settings[name], `\`) { // an escape in the file, but not in the trial
+		if strings.Contains(settings[name], `\`) { // former versions write it to the file unescaped
 			return fmt.Errorf("parameter %s: the value has a backslash", name)
 		}
 	}
