@@ -58,7 +58,7 @@ const jobsSQL = `do $$ begin
 	end if;
 	if exists (select from pg_authid r where rolname = '` + JobsRole + `' and (rolpassword is not null or exists (
 		select from pg_auth_members m join pg_authid a on a.oid = m.member where m.roleid = r.oid and m.admin_option and not a.rolsuper))) then
-		raise 'the role ` + JobsRole + ` has a password, or an administrator who is no superuser; drop it, or remove those if you trust it';
+		raise 'the role ` + JobsRole + ` has a password, or an administrator who is no superuser; remove those if you trust the role';
 	end if;
 	if not has_database_privilege('` + JobsRole + `', current_database(), 'connect') then
 		execute format('grant connect on database %I to ` + JobsRole + `', current_database());
