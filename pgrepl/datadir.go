@@ -76,7 +76,8 @@ func IsUpgraded(pid int) bool {
 }
 
 // StopServer stops the server of ServerPID with a fast shutdown, and kills it after timeout. It
-// returns the PID, also with an error, or 0 if no such server runs.
+// returns the PID, also with an error, or 0 if no such server runs. If ctx ends first, the
+// shutdown continues: a kill would keep the last WAL from the standbys.
 func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid int, err error) {
 	if pid = d.ServerPID(); pid == 0 {
 		return 0, nil
@@ -87,6 +88,9 @@ func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid in
 	defer cancel()
 	if wait.Until(fast, pollInterval, func() (bool, error) { return !d.isOurs(pid), nil }) == nil {
 		return pid, nil
+	}
+	if err := ctx.Err(); err != nil {
+		return pid, err
 	}
 	d.cfg.Logger.Warn("fast shutdown did not finish; killing PostgreSQL", "pid", pid)
 	return pid, killServerIn(ctx, d.cfg.DataDir)

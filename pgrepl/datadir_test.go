@@ -1,6 +1,8 @@
 package pgrepl_test
 
 import (
+	"context"
+	"errors"
 	"testing"
 	"time"
 
@@ -35,6 +37,15 @@ func TestStopServer(t *testing.T) {
 	// A hung server is killed. The next one starts only if no backend is left.
 	n.boot(t)
 	n.Freeze(t)
+	gone, cancel := context.WithCancel(ctx)
+	cancel()
+	if _, err := n.Data.StopServer(gone, time.Hour); !errors.Is(err, context.Canceled) {
+		t.Fatalf("a canceled call returned %v", err)
+	}
+	time.Sleep(100 * time.Millisecond) // a kill would take effect
+	if n.Data.ServerPID() == 0 {
+		t.Fatal("a canceled call has killed the server before the timeout")
+	}
 	stop(time.Millisecond, n.PID())
 	waitFor(t, "the postmaster is reaped", func() bool { return n.PID() == 0 })
 	n.boot(t)
