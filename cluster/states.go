@@ -309,11 +309,11 @@ func transitions() []Transition {
 	}
 	for _, s := range States() {
 		if s != Leaving {
-			rows = append(rows, Transition{s, Leaving, wants(WantRemoved), []Action{StopAllUnits, Fence, Release, LeaveConsul},
+			rows = append(rows, Transition{s, Leaving, wants(WantRemoved), []Action{Fence, StopAllUnits, Release, LeaveConsul},
 				"removed from the cluster"})
 		}
 		if s != Leaving && s != Failed && s != RunnerState && s != WitnessState {
-			rows = append(rows, Transition{s, Failed, wants(WantStopped), []Action{StopLeaderUnits, Fence, Release},
+			rows = append(rows, Transition{s, Failed, wants(WantStopped), []Action{Fence, StopLeaderUnits, Release},
 				"the database belongs to another cluster"})
 		}
 	}

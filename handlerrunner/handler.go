@@ -224,12 +224,15 @@ func (h *Handler) step(ctx context.Context) {
 		h.lease.bind(try) // only the checks end the wait for a server that has frozen since
 		cancel()
 	}
+	fenceFailed := false
 	for _, a := range d.Do {
+		// The lock must not be released while PostgreSQL may be open. No later round stops all units.
+		if fenceFailed && a != cluster.StopAllUnits {
+			continue
+		}
 		if err := h.act(ctx, a, o); err != nil {
 			h.Log.Warn("action failed", "action", string(a), "state", string(d.To), "epoch", o.View.Elected.Epoch, "error", err)
-			if a == cluster.Fence {
-				break // the lock must not be released while PostgreSQL may be open
-			}
+			fenceFailed = fenceFailed || a == cluster.Fence
 		}
 	}
 	// After a failed fence, the lock is released in a later round. A pending promotion denies clients.
