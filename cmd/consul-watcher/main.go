@@ -118,8 +118,10 @@ func fence(ctx context.Context, f node.Fence, units node.Units, pg server, log *
 	signal := sync.OnceFunc(func() {
 		ctx, cancel := context.WithTimeout(ctx, signalTimeout)
 		defer cancel()
-		if pid, err := pg.StopServer(ctx, 0); pid != 0 || err != nil {
-			log.Warn("PostgreSQL killed by signal: the unit manager is slow, or refuses", "pid", pid, "error", err)
+		if pid, err := pg.StopServer(ctx, 0); err != nil {
+			log.Warn("cannot kill PostgreSQL by signal", "pid", pid, "error", err)
+		} else if pid != 0 {
+			log.Warn("PostgreSQL killed by signal: the unit manager is slow, or refuses", "pid", pid)
 		}
 	})
 	timer := time.AfterFunc(signalAfter, signal)
