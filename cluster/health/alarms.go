@@ -48,7 +48,7 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return false
 	case n.Name == "": // it was removed
 		return true
-	case (a.Kind == Application || a.Kind == Disk) && n.lacksResults():
+	case (a.Kind == Application || a.Kind == Disk || a.Kind == Files) && n.lacksResults():
 		return false
 	case slices.Contains(fromVitals, a.Kind):
 		return !n.Report.Vitals.At.IsZero()
@@ -295,7 +295,7 @@ func (j *judge) application(n Node) {
 	if c, fails := checks.First(cluster.AppFailing); fails {
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure()).addCauses("check " + c.Name)
 	}
-	if output, fails := n.failure(cluster.CheckServices); fails {
+	if output, fails := n.Failure(cluster.CheckServices); fails {
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, output).addCauses("units")
 	}
 	for _, c := range checks {
@@ -371,6 +371,7 @@ func listUnits(n Node) string {
 func (j *judge) files(n Node) {
 	const remedy = "See 'understudy files status'."
 	files, lag := n.Report.Files, j.FilesLag(n)
+	output, fails := n.Failure(cluster.CheckFiles)
 	switch {
 	case !n.Kind.RunsApplication():
 	case files.At.IsZero():
@@ -383,6 +384,8 @@ func (j *judge) files(n Node) {
 		j.add(Files, n.Name, Warning, remedy, "%s has not compared its files with those of the active node", n.Name)
 	case files.Unlinked != "":
 		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.Unlinked)
+	case fails && j.active != "": // the check also sees what file-sync cannot, such as an unmount above a folder
+		j.add(Files, n.Name, Warning, remedy, "the check files fails on %s: %s", n.Name, output)
 	}
 	if n.Kind == cluster.Manager && len(files.Warnings) > 0 {
 		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; ")).addCauses(withoutDetails(files.Warnings...)...)

@@ -65,6 +65,7 @@ var alarmCases = []struct {
 		a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
 	}},
 	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" }},
+	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Failing["files"] = "its marker is missing" }},
 	{"warning files-decision", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} }},
 	{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
@@ -139,7 +140,6 @@ func TestEveryCheckRaisesAnAlarm(t *testing.T) {
 		cluster.CheckPort:   "the node's report raises no-active or replication",
 		cluster.CheckAnswer: "the node's report raises no-active or replication",
 		cluster.CheckRole:   "the node's report raises no-active or replication",
-		cluster.CheckFiles:  "file-sync's report raises files",
 	}
 	for check := range cluster.Checks() {
 		s := healthy()

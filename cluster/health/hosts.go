@@ -32,7 +32,7 @@ func (j *judge) clocks() {
 func (j *judge) host(n Node) {
 	const makeRoom = "Free some space, or enlarge the disk."
 	const freeInodes = "Delete files that you do not need, such as old ones in /var/lib/understudy/file-sync/versions. Check with 'df -i'."
-	if output, fails := n.failure(cluster.CheckStorage); fails {
+	if output, fails := n.Failure(cluster.CheckStorage); fails {
 		remedy := "Look for errors of the disk with 'journalctl -k' on that node."
 		switch {
 		case strings.Contains(output, cluster.MountHint):

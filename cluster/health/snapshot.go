@@ -34,8 +34,8 @@ type Node struct {
 	ClockAhead time.Duration     // of Self's clock, at least; negative if it is behind
 }
 
-// failure returns the output of a check that has found a problem. One without a result has not.
-func (n Node) failure(check cluster.Check) (output string, fails bool) {
+// Failure returns the output of a check that has found a problem. One without a result has not.
+func (n Node) Failure(check cluster.Check) (output string, fails bool) {
 	output, fails = n.Failing[string(check)]
 	return output, fails && !strings.HasPrefix(output, cluster.NoResult)
 }
