@@ -15,6 +15,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
 )
 
 func filesCommand() *urfave.Command {
@@ -57,10 +58,14 @@ type filesRow struct {
 }
 
 // filesRowOf combines a node's own report with that of the active node, which also knows what an
-// offline node lacks.
-func filesRowOf(name string, own, active cluster.FilesReport) filesRow {
+// offline node lacks. If the report hides why the check files fails, the row has the check's output.
+func filesRowOf(n health.Node, active cluster.FilesReport) filesRow {
+	own := n.Report.Files
 	row := filesRow{Complete: own.Complete, Problem: own.Problem, Unlinked: own.Unlinked, Warnings: own.Warnings}
-	if lag := active.Peers[name]; lag.Changes > own.Lacks.Changes {
+	if output, fails := n.Failure(cluster.CheckFiles); fails && own.KeepsUp() && own.Unlinked == "" {
+		row.Problem = output
+	}
+	if lag := active.Peers[n.Name]; lag.Changes > own.Lacks.Changes {
 		row.Complete, row.Lacks = cluster.No, &lag
 	} else if own.Complete != cluster.Unknown {
 		row.Lacks = &own.Lacks

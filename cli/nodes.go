@@ -246,8 +246,8 @@ func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) 
 	if i := slices.Index(names, o.view.Leader.Node); i >= 0 {
 		ofActive = reports[i]
 	}
-	for i, name := range names {
-		o.rows[i].Files = filesRowOf(name, reports[i].Files, ofActive.Files)
+	for i := range names {
+		o.rows[i].Files = filesRowOf(o.snapshot.Nodes[i], ofActive.Files)
 		o.rows[i].Config = configRowsOf(o.rows[i], reports[i].Config, ofActive.Config)
 	}
 	return o, nil

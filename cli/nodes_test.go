@@ -51,6 +51,25 @@ func TestFileNotesHaveNoTerminalEscapes(t *testing.T) {
 	}
 }
 
+// file-sync does not see an unmount above a folder, so its report looks healthy.
+func TestFilesRowSaysWhyTheCheckFails(t *testing.T) {
+	const missing = "its marker is missing"
+	for _, tc := range []struct {
+		report       cluster.FilesReport
+		output, want string
+	}{
+		{cluster.FilesReport{Complete: cluster.Yes}, missing, missing},
+		{cluster.FilesReport{Complete: cluster.Yes}, cluster.NoResult, ""},
+		{cluster.FilesReport{Complete: cluster.Yes, Unlinked: "log is open"}, "log is open", ""},
+		{cluster.FilesReport{Complete: cluster.No, Lacks: cluster.FilesLag{Changes: 1, AgeMs: 9000}}, "lacks 1 change", ""},
+	} {
+		n := health.Node{Report: cluster.Report{Files: tc.report}, Failing: map[string]string{"files": tc.output}}
+		if got := filesRowOf(n, cluster.FilesReport{}).Problem; got != tc.want {
+			t.Errorf("%s: got %q, want %q", tc.output, got, tc.want)
+		}
+	}
+}
+
 func TestJobOutputHasNoControlCharacters(t *testing.T) {
 	var out strings.Builder
 	w := printableWriter(&out)
