@@ -42,6 +42,8 @@ func TestCheckFolders(t *testing.T) {
 	}
 	must(os.Rename(disk, former))
 	want("its marker is missing")
+	want("restart understudy-file-sync first")
 	must(os.CopyFS(disk, os.DirFS(former)))
 	want("still works on a disk that was mounted there before")
+	want("Save the new files")
 }
