@@ -33,11 +33,11 @@ func permissionsCommand() *urfave.Command {
 			if err := installPermissions(c, h); err != nil {
 				return err
 			}
-			changed, err := membership.PermitFolders(c.Context, h)
+			restart, err := membership.PermitFolders(c.Context, h)
 			if err != nil {
 				return err
 			}
-			if changed {
+			if restart {
 				fmt.Fprintln(out(c), "file-sync may write to the folders of understudy.yaml after 'systemctl restart understudy-file-sync'")
 			}
 			if err := membership.PermitConfig(c.Context, h); err != nil {

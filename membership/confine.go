@@ -24,8 +24,9 @@ ExecStop=-+/bin/sh -c '[ "$$(systemctl is-system-running)" != stopping ] || exec
 
 // PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its
 // unit makes everything else read-only. At a shutdown it makes file-sync outlast the application,
-// and the folders' mounts outlast file-sync. PermitFolders is idempotent.
-func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) {
+// and the folders' mounts outlast file-sync. PermitFolders is idempotent. It reports whether
+// file-sync needs a restart.
+func PermitFolders(ctx context.Context, h *node.Host) (restart bool, err error) {
 	if h.Config.Services.Manager == "exec" || !h.Record.Node.Kind.RunsApplication() {
 		return false, nil
 	}
@@ -41,7 +42,8 @@ func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) 
 		text += stopApplicationFirst + units + "\n"
 	}
 	file := foldersDropIn(h)
-	if old, err := os.ReadFile(file); err == nil && string(old) == text {
+	old, _ := os.ReadFile(file)
+	if string(old) == text {
 		return false, nil
 	}
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
@@ -50,7 +52,14 @@ func PermitFolders(ctx context.Context, h *node.Host) (changed bool, err error) 
 	if err := statefile.WriteText(file, []byte(text), 0o644); err != nil {
 		return false, err
 	}
-	return true, h.Units().Reload(ctx)
+	return sandboxOf(string(old)) != sandboxOf(text), h.Units().Reload(ctx)
+}
+
+// sandboxOf returns the part of a drop-in that needs a restart. A reload applies the rest.
+func sandboxOf(dropIn string) string {
+	_, service, _ := strings.Cut(dropIn, "[Service]\n")
+	sandbox, _, _ := strings.Cut(service, stopApplicationFirst)
+	return sandbox
 }
 
 // afterMounts returns the settings that keep the folders mounted until file-sync has sent its last

@@ -14,6 +14,18 @@ func TestFileSyncIsOrderedAfterTheMountsOfItsFolders(t *testing.T) {
 	}
 }
 
+func TestOnlyOtherFoldersNeedARestartOfFileSync(t *testing.T) {
+	const folders = "ReadWritePaths=-/srv/files\n"
+	for _, dropIn := range []string{
+		"[Service]\n" + folders,
+		"[Unit]\nAfter=srv.mount\n[Service]\n" + folders + stopApplicationFirst + " web.service\n",
+	} {
+		if got := sandboxOf(dropIn); got != folders {
+			t.Errorf("got %q for %q", got, dropIn)
+		}
+	}
+}
+
 func TestAFolderThatProtectHomeNamesIsOpenedAlone(t *testing.T) {
 	for path, more := range map[string]string{
 		"/srv/files": "",
