@@ -94,6 +94,7 @@ func (c *Cluster) postgresUnit(l config.Layout, major int, user *syscall.Credent
 		Require: [][]string{
 			{"/usr/bin/test", "!", "-e", data + ".rewinding"},
 			{"/usr/bin/flock", "--shared", "--nonblock", "--verbose", data + ".lock", "/bin/true"},
+			{"/bin/sh", "-c", pgrepl.CountStartScript, data + ".starts", filepath.Join(conf, "understudy/starts")},
 			{"/bin/sh", "-c", `if test -e "$0" || test -e "$1"; then touch "$2"; fi`,
 				filepath.Join(conf, "conf.d/understudy.conf"), data + ".complete", filepath.Join(data, "standby.signal")},
 		},

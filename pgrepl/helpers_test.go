@@ -72,6 +72,7 @@ func (n *node) upstream() pgrepl.Upstream {
 // boot starts the server as its unit would, with the guard.
 func (n *node) boot(t *testing.T) {
 	t.Helper()
+	must(t, n.CountStart())
 	must(t, pgtest.PrepareBoot(n.Instance.DataDir))
 	n.Instance.Start(t)
 }
@@ -79,6 +80,7 @@ func (n *node) boot(t *testing.T) {
 // launch is boot for a server that may never accept sessions.
 func (n *node) launch(t *testing.T) {
 	t.Helper()
+	must(t, n.CountStart())
 	must(t, pgtest.PrepareBoot(n.Instance.DataDir))
 	n.Instance.Launch(t)
 }

@@ -18,6 +18,7 @@ import (
 //
 //	D.rewinding      a rewind or a restore has started, so D must not start
 //	D.complete       D is a complete copy of the database and may be elected
+//	D.starts         how often the server's unit has started; see starts.go
 //	D.clone          a clone in progress
 //	D.old-TIME       an earlier D
 //	D.divergence-ID  an earlier D with changes that were not exported; see SetAside
@@ -29,6 +30,7 @@ import (
 //
 //	ExecStartPre=/usr/bin/test ! -e D.rewinding
 //	ExecStartPre=/usr/bin/flock --shared --nonblock D.lock /bin/true
+//	ExecStartPre=/bin/sh -c CountStartScript
 //	ExecStartPre=/usr/bin/touch D/standby.signal
 func rewindMark(dataDir string) string   { return dataDir + ".rewinding" }
 func completeMark(dataDir string) string { return dataDir + ".complete" }
@@ -46,15 +48,16 @@ type completeness struct {
 }
 
 // Complete reports whether the data directory is a complete copy of the database that its mark
-// names. Clone, Rewind and MarkComplete write that mark.
+// names, and is not outdated. Clone, Rewind and MarkComplete write that mark.
 func (d *DataDir) Complete() bool {
 	var c completeness
 	text, err := d.user.ReadFile(completeMark(d.cfg.DataDir))
 	if err != nil || json.Unmarshal(text, &c) != nil || exists(rewindMark(d.cfg.DataDir)) {
 		return false
 	}
+	_, outdated := d.missedStarts()
 	id, err := d.user.systemID(d.cfg.DataDir)
-	return err == nil && id == c.SystemID
+	return err == nil && id == c.SystemID && !outdated
 }
 
 // MarkComplete marks the data directory as complete. A new cluster calls it for its first node.
@@ -71,6 +74,9 @@ func (d *DataDir) MarkComplete(ctx context.Context) error {
 	}
 	text, err := json.Marshal(completeness{id, time.Now().UTC()})
 	if err != nil {
+		return fmt.Errorf("mark data directory as complete: %w", err)
+	}
+	if err := d.markCurrent(); err != nil {
 		return fmt.Errorf("mark data directory as complete: %w", err)
 	}
 	return d.user.writeFile(completeMark(d.cfg.DataDir), string(text)+"\n", 0o644)

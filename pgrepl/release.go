@@ -45,7 +45,8 @@ func (s *Setup) ReleaseFiles() error {
 	if err := s.user.removeAll(s.cfg.own("")); err != nil {
 		return err
 	}
-	return s.user.remove(filepath.Join(s.cfg.DataDir, standbySignal), completeMark(s.cfg.DataDir), s.cfg.DataDir+".lock", s.cfg.DataDir+".probe")
+	return s.user.remove(filepath.Join(s.cfg.DataDir, standbySignal), completeMark(s.cfg.DataDir), startsMark(s.cfg.DataDir),
+		s.cfg.DataDir+".lock", s.cfg.DataDir+".probe")
 }
 
 // autoStart matches the line of Debian's start.conf that starts the server at boot.

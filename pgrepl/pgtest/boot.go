@@ -1,11 +1,13 @@
 package pgtest
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
 	"syscall"
 
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
@@ -26,4 +28,11 @@ func PrepareBoot(dataDir string) error {
 	// The server must own the file, because it reads it when another node clones it.
 	owner := info.Sys().(*syscall.Stat_t)
 	return os.Chown(signal, int(owner.Uid), int(owner.Gid))
+}
+
+// CountStart counts a start as the server's unit does. It fails if the data directory is outdated.
+func (i *Instance) CountStart() error {
+	_, err := i.as.Run(context.Background(), command.Op{Label: "count the start", Argv: []string{"/bin/sh", "-c",
+		pgrepl.CountStartScript, i.DataDir + ".starts", filepath.Join(filepath.Dir(i.ConfigFile), "understudy/starts")}})
+	return err
 }
