@@ -58,7 +58,8 @@ type filesRow struct {
 }
 
 // filesRowOf combines a node's own report with that of the active node, which also knows what an
-// offline node lacks. If the report hides why the check files fails, the row has the check's output.
+// offline node lacks. If the report hides why the check files fails, the row has the check's
+// output.
 func filesRowOf(n health.Node, active cluster.FilesReport) filesRow {
 	own := n.Report.Files
 	row := filesRow{Complete: own.Complete, Problem: own.Problem, Unlinked: own.Unlinked, Warnings: own.Warnings}

@@ -123,7 +123,8 @@ func TestAnIgnoredMountSurvivesTheRenameOfItsParent(t *testing.T) {
 	inSync(t, 1, b)
 }
 
-// A temporary file stays behind if its directory is renamed, or its disk fails, while it is written.
+// A temporary file stays behind if its directory is renamed, or its disk fails, while it is
+// written.
 func TestALostTemporaryFileDoesNotKeepItsDirectory(t *testing.T) {
 	_, a, b := ignoring(t)
 	a.write("dir/synced", "1")
