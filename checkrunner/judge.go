@@ -276,7 +276,7 @@ func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) 
 	case f.KeepsUp():
 		return finding{good, "in sync"}
 	case f.Lacks.Changes > 0:
-		return finding{bad, "lacks " + f.Lacks.String()}
+		return finding{bad, cluster.LagHint + f.Lacks.String()}
 	}
 	return finding{transient, "reverting changes that were made on this node"}
 }

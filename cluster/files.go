@@ -37,6 +37,9 @@ type FilesReport struct {
 	Unlinked string `json:"unlinked,omitempty"`
 }
 
+// LagHint begins the output of the check files if it fails only because the node lags.
+const LagHint = "lacks "
+
 // FileID identifies a file on one host.
 type FileID struct {
 	Device uint64 `json:"device"`

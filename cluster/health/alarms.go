@@ -384,6 +384,7 @@ func (j *judge) files(n Node) {
 		j.add(Files, n.Name, Warning, remedy, "%s has not compared its files with those of the active node", n.Name)
 	case files.Unlinked != "":
 		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.Unlinked)
+	case strings.HasPrefix(output, cluster.LagHint): // the check fails long before maxFilesAge
 	case fails && j.active != "": // the check also sees what file-sync cannot, such as an unmount above a folder
 		j.add(Files, n.Name, Warning, remedy, "the check files fails on %s: %s", n.Name, output)
 	}

@@ -66,6 +66,15 @@ var alarmCases = []struct {
 	}},
 	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" }},
 	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Failing["files"] = "its marker is missing" }},
+	{"", func(_ *Snapshot, _, b *Node) { // a bulk upload
+		b.Report.Files.Complete, b.Report.Files.Lacks = cluster.No, cluster.FilesLag{Changes: 1, AgeMs: 9000}
+		b.Failing["files"] = "lacks 1 change"
+	}},
+	{"", func(_ *Snapshot, _, b *Node) { b.Failing["files"] = "lacks 1 change" }}, // it has just caught up
+	{"warning files b", func(_ *Snapshot, _, b *Node) {
+		b.Report.Files.Complete, b.Report.Files.Lacks = cluster.No, cluster.FilesLag{Changes: 1, AgeMs: 9000}
+		b.Failing["files"] = "its marker is missing"
+	}},
 	{"warning files-decision", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} }},
 	{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
