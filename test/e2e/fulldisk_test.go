@@ -92,7 +92,9 @@ func fillsInClone(t *testing.T, g *testCluster, dataDir string, args []string) {
 	}
 	expect(t, <-joined, 1, "clone the database", "not enough disk space", "No space left on device", "are needed at "+parent,
 		"the current data directory is kept", "repeat the same command")
-	if left, _ := filepath.Glob(dataDir + ".*"); len(left) > 0 && !slices.Equal(left, []string{dataDir + ".lock"}) {
+	left, _ := filepath.Glob(dataDir + ".*")
+	ofUnit := func(file string) bool { return file == dataDir+".lock" || file == dataDir+".starts" } // any start makes them
+	if left = slices.DeleteFunc(left, ofUnit); len(left) > 0 {
 		t.Errorf("the failed clone left %v behind", left)
 	}
 	if now, err := os.ReadFile(filepath.Join(dataDir, "global/pg_control")); err != nil || !bytes.Equal(now, control) {
