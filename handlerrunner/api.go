@@ -105,7 +105,7 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	r.Config = h.configStatus()
 	r.Follows, r.Undecided = h.db.followedEpoch(), h.elector.whyUndecided(view)
 	r.ProgressIn = h.progress.epoch(view.Options(h.Node))
-	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.lastProblem(h.AlwaysUnits))
+	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.problemOutsideMaintenance(h.AlwaysUnits))
 	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationMismatch() != ""
 	services := h.Services()
 	r.Checks, r.Programs, r.Maintenance = services.Checks, services.Programs, view.Maintenance()

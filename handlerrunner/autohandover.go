@@ -112,7 +112,7 @@ func (a *autoHandOver) observe() election.AppObservation {
 	o := election.AppObservation{Self: a.Node, Active: a.lock.mode() == cluster.MajorityMode}
 	if o.Active {
 		o.View, o.Checks, o.FolderFails = a.view.get(), a.Services().Checks, a.Files().Broken
-		o.UnitFails = a.units.lastProblem(slices.Concat(a.AlwaysUnits, a.LeaderUnits)) != ""
+		o.UnitFails = a.units.problemOutsideMaintenance(slices.Concat(a.AlwaysUnits, a.LeaderUnits)) != ""
 	}
 	return o
 }

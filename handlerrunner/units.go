@@ -245,7 +245,7 @@ func (u *appUnits) problem(units []string) string {
 	return ""
 }
 
-// lastProblem is like problem, but ignores units in maintenance.
-func (u *appUnits) lastProblem(units []string) string {
+// problemOutsideMaintenance is like problem, but ignores units in maintenance.
+func (u *appUnits) problemOutsideMaintenance(units []string) string {
 	return u.problem(u.view.get().Maintenance().Outside(units))
 }

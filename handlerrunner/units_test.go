@@ -206,7 +206,7 @@ func TestAUnitStartsAgainAfterItsStartLimit(t *testing.T) {
 		for range 30 * time.Second / tick {
 			_ = u.start(t.Context(), units)
 			time.Sleep(tick)
-			if u.lastProblem(units) == "" && systemd.left < 4 {
+			if u.problemOutsideMaintenance(units) == "" && systemd.left < 4 {
 				t.Fatal("a crash loop counts as healthy")
 			}
 		}
@@ -222,8 +222,8 @@ func TestAUnitThatIsStoppingIsNotStarted(t *testing.T) {
 	u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, &viewCache{})
 	systemd.hasJob = true
 	for range 10 {
-		if err := u.start(t.Context(), units); err != nil || systemd.starts != 0 || u.lastProblem(units) == "" {
-			t.Fatalf("%d starts, error %v, problem %q; want only a problem", systemd.starts, err, u.lastProblem(units))
+		if err := u.start(t.Context(), units); err != nil || systemd.starts != 0 || u.problemOutsideMaintenance(units) == "" {
+			t.Fatalf("%d starts, error %v, problem %q; want only a problem", systemd.starts, err, u.problemOutsideMaintenance(units))
 		}
 	}
 	systemd.hasJob = false
