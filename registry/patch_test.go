@@ -239,6 +239,9 @@ func TestConsulKeepsAServerThatReusesAnAddress(t *testing.T) {
 
 	conf := removed.Config
 	conf.Name, conf.DataDir = "successor", t.TempDir()
+	// As in a join. Without the record, Consul names the new server after either one, at random.
+	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	check(t, c.Store.AddNode(ctx, cluster.Node{Name: conf.Name, Kind: cluster.Manager, Address: reused}))
 	registrytest.StartWith(t, conf)
 	check(t, c.Raft.WaitVoter(ctx, conf.Name))
 	check(t, c.Raft.Transfer(ctx, conf.Name))
