@@ -78,13 +78,15 @@ func (j *job) meta() tree.Meta {
 	return m
 }
 
-// checkCurrent fails unless index and disk are still as the step expects.
+// checkCurrent fails unless index and disk are still as the step expects. Keep changes only the
+// index, so it need not wait until the application stops writing the file.
 func (j *job) checkCurrent() error {
 	info, stamp, err := j.session.stat(j.root, j.New.Name)
 	if j.onDir = info.Mode.IsDir(); j.onDir && j.session.isRemnant(j.root, j.New.Name, j.Old) {
 		stamp = 0
 	}
-	if err == nil && (stamp != j.Old.Stamp || j.session.entry(j.New.Name) != j.Old) {
+	diskChanged := stamp != j.Old.Stamp && j.Action != replica.Keep
+	if err == nil && (diskChanged || j.session.entry(j.New.Name) != j.Old) {
 		return errOutdated
 	}
 	return err
