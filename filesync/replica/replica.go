@@ -229,7 +229,7 @@ func (r *Replica) Found(name string, c Content, by Author) *Entry {
 	case by == Stranger && old.State == Present && old.final() && old.SameData(c):
 		// The version stays, because this may be its only copy.
 		e.Content, e.Version, e.Drifted = old.Content, old.Version, true
-	case by == Either && old.State == Present:
+	case by == Either && (old.State == Present || old.State == Removing):
 		r.ID++
 		e.Version = r.nextVersion() // concurrent with old, so the two are a conflict
 	case by != Stranger:

@@ -159,3 +159,13 @@ func TestALaterVersionComesBeforeAConflict(t *testing.T) {
 		t.Errorf("action %d from %s", step.Action, step.Peer)
 	}
 }
+
+// A removal was still held when a crash left a new, empty file under that name.
+func TestAFileAfterACrashConflictsWithOneWhoseRemovalWasHeld(t *testing.T) {
+	r, intact := New(Config{ID: 7}), fileAt(1, "data")
+	r.Put(intact, time.Time{})
+	r.Put(r.NotFound("x", Application), time.Time{})
+	if e := r.Found("x", Content{}, Either); e.includes(intact) {
+		t.Errorf("version %v replaces %v without a conflict", e.Version, intact.Version)
+	}
+}
