@@ -143,7 +143,7 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 		err := r.unlocking(ctx, command.Op{Label: "back up the files", Argv: append(argv, paths...), Dir: root, Background: true,
 			Env: []string{showProgress}, Out: backupProgress(progress), Readable: r.readable(root, paths),
 			Line: func(line string) {
-				if strings.Contains(line, `"message_type":"error"`) && !fileIsGone.MatchString(line) {
+				if isUnreadable(root, line) {
 					unreadable = line
 				}
 			}})
@@ -232,7 +232,24 @@ func deleteProgress(progress func(string)) io.Writer {
 	})
 }
 
-// fileIsGone matches the error for a file that the application has deleted meanwhile.
+// isUnreadable reports whether a line of restic is an error about a file that still exists. The
+// application may delete files during a backup. restic 0.14 gives some of those errors no text.
+func isUnreadable(root, line string) bool {
+	if !strings.Contains(line, `"message_type":"error"`) || fileIsGone.MatchString(line) {
+		return false
+	}
+	var about struct{ Item string }
+	// JSON has replaced the bytes of a name that is not UTF-8.
+	if json.Unmarshal([]byte(line), &about) != nil || strings.ContainsRune(about.Item, utf8.RuneError) {
+		return true
+	}
+	if !filepath.IsAbs(about.Item) {
+		about.Item = filepath.Join(root, about.Item)
+	}
+	_, err := os.Lstat(about.Item)
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
 var fileIsGone = regexp.MustCompile(`"Err":2\b|no such file or directory`)
 
 // IsLocked reports whether a command has failed because another restic has locked the repository.

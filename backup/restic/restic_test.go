@@ -236,3 +236,24 @@ func TestAFileInAnUnreadablePackIsDamagedOnlyIfItFailsAlone(t *testing.T) {
 		}
 	}
 }
+
+// The errors are those of restic 0.14.
+func TestADeletedFileIsNotUnreadable(t *testing.T) {
+	root := t.TempDir()
+	if err := os.WriteFile(root+"/there", nil, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	for fields, want := range map[string]bool{
+		`"error":{},"item":"gone"`:               false,
+		`"error":{},"item":"` + root + `/gone"`:  false,
+		`"error":{"Err":2},"item":"there"`:       false, // created again
+		`"error":{},"item":"there"`:              true,
+		`"error":{},"item":"` + root + `/there"`: true,
+		`"error":{},"item":"not UTF-8 \ufffd"`:   true,
+		`"error":{}`:                             true,
+	} {
+		if got := isUnreadable(root, `{"message_type":"error",`+fields+`}`); got != want {
+			t.Errorf("%s: got %v", fields, got)
+		}
+	}
+}
