@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"path"
 	"time"
 
@@ -69,6 +70,13 @@ func (r *runner) drillDatabase(ctx context.Context, p Point, live []backups.Chec
 		got, err := scratch.ChecksumsBefore(ctx, p.recovery(progress), want.Database, want.Before)
 		if err != nil {
 			return "", err
+		}
+		want.Tables = maps.Clone(want.Tables)
+		for name, sum := range got {
+			if sum == backups.Locked {
+				delete(got, name)
+				delete(want.Tables, name)
+			}
 		}
 		if err := want.Compare(got); err != nil {
 			return "", err

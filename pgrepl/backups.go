@@ -87,6 +87,8 @@ func (b *Backups) SwitchWAL(ctx context.Context) (wal.LSN, error) {
 	return wal.ParseLSN(lsn)
 }
 
+const lockNotAvailable = "55P03"
+
 // checksumBytes limits how much a drill reads on the primary.
 const checksumBytes = 1 << 30
 
@@ -118,7 +120,6 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 	}
 	defer discard(slot)
 	created, err := slot.PgConn().Exec(ctx, "CREATE_REPLICATION_SLOT drill_"+strings.ToLower(rand.Text())+" TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')").ReadAll()
-	const lockNotAvailable = "55P03"
 	if refused, ok := errors.AsType[*pgconn.PgError](err); ok && refused.Code == lockNotAvailable {
 		return sums, fmt.Errorf("a transaction has been open for more than %s, and a drill must wait for its end; find it by xact_start in pg_stat_activity", wait)
 	}
@@ -140,7 +141,9 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 	return sums, err
 }
 
-const tablesSQL = `select format('%I.%I', nspname, relname), c.oid, relfilenode, coalesce(pg_table_size(c.oid), 0) as size
+// tablesSQL measures the tables only if $1 is true, because that waits for their locks.
+const tablesSQL = `select format('%I.%I', nspname, relname), c.oid, relfilenode,
+		coalesce(case when $1 then pg_table_size(c.oid) end, 0) as size
 	from pg_class c join pg_namespace n on n.oid = relnamespace
 	where relkind = 'r' and relpersistence = 'p' and (c.oid >= 16384 or c.oid = 'pg_largeobject'::regclass) order by size`
 
@@ -151,22 +154,25 @@ type table struct {
 	Size      int64
 }
 
-// sumTables reads tables in the open transaction of c, while their size fits into budget.
+// sumTables reads tables in the open transaction of c, while their size fits into budget, if
+// there is one. A table that has hit lock_timeout gets the checksum backups.Locked.
 func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]backups.TableChecksum, error) {
 	if _, err := c.Exec(ctx, "savepoint before_table"); err != nil {
 		return nil, err
 	}
-	rows, _ := c.Query(ctx, tablesSQL) // CollectRows returns the error
+	rows, _ := c.Query(ctx, tablesSQL, budget != nil) // CollectRows returns the error
 	tables, err := pgx.CollectRows(rows, pgx.RowToStructByPos[table])
 	if err != nil {
 		return nil, err
 	}
 	sums := map[string]backups.TableChecksum{}
 	for _, t := range tables {
-		if t.Size > *budget {
-			break
+		if budget != nil {
+			if t.Size > *budget {
+				break
+			}
+			*budget -= t.Size
 		}
-		*budget -= t.Size
 		sum, unchanged, err := sumTable(ctx, c, t)
 		if err != nil {
 			return nil, fmt.Errorf("table %s: %w", t.Name, err)
@@ -192,6 +198,9 @@ func sumTable(ctx context.Context, c *pgx.Conn, t table) (sum backups.TableCheck
 	var refused *pgconn.PgError
 	if errors.As(err, &refused) && slices.Contains([]string{noTable, noSchema, notATable}, refused.Code) {
 		return sum, false, nil
+	}
+	if refused != nil && refused.Code == lockNotAvailable {
+		return backups.Locked, true, nil
 	}
 	if err != nil {
 		return sum, false, err

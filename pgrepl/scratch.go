@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -220,8 +219,9 @@ func (s *Scratch) ChecksumsBefore(ctx context.Context, r Recovery, database stri
 			return err
 		}
 		defer discard(c)
-		if _, err = c.Exec(ctx, "begin"); err == nil {
-			sums, err = sumTables(ctx, c, new(int64(math.MaxInt64)))
+		// While replay is paused, no lock is released.
+		if _, err = c.Exec(ctx, "begin; set local lock_timeout = '1ms'"); err == nil {
+			sums, err = sumTables(ctx, c, nil)
 		}
 		return err
 	})

@@ -382,6 +382,10 @@ type TableChecksum struct {
 	Sum  string `json:"sum"`
 }
 
+// Locked is the checksum of a table that a restored database cannot read, because a transaction
+// held an exclusive lock on it at that LSN.
+var Locked = TableChecksum{Sum: "locked"}
+
 // Compare returns an error unless a restored database has all tables of c, with the same rows.
 func (c Checksums) Compare(restored map[string]TableChecksum) error {
 	for _, name := range slices.Sorted(maps.Keys(c.Tables)) {
