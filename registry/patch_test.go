@@ -259,3 +259,32 @@ func TestConsulKeepsAServerThatReusesAnAddress(t *testing.T) {
 		time.Sleep(50 * time.Millisecond)
 	}
 }
+
+// Without Raft's pre-vote, a server that hears no leader raises its term. That deposes the next
+// leader that reaches it, and so undoes a transfer away from a broken link.
+func TestConsulKeepsItsTermWithoutAMajority(t *testing.T) {
+	t.Parallel()
+	const first, second = "127.10.1.203", "127.10.1.204"
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	leader := registrytest.Start(t, first)
+	check(t, leader.Client().Raft.EnsureAutopilot(ctx))
+	s := registrytest.Join(t, second, first)
+	check(t, leader.Client().Raft.WaitVoter(ctx, s.Config.Name))
+	raw, err := api.NewClient(&api.Config{Address: s.Address, Token: leader.Token})
+	check(t, err)
+	raft := func(key string) any {
+		self, err := raw.Agent().Self()
+		check(t, err)
+		return self["Stats"]["raft"].(map[string]any)[key]
+	}
+	// This write needs the second server, which thereby learns that it is a voter.
+	check(t, leader.Client().Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	leader.Kill()
+	waitFor(t, "the other server is a candidate", func() bool { return raft("state") == "Candidate" })
+	before := raft("term")
+	time.Sleep(3 * time.Second) // an election lasts at most 2 s
+	if after := raft("term"); after != before {
+		t.Errorf("the term rose from %v to %v", before, after)
+	}
+}
