@@ -115,8 +115,8 @@ func (s commitSearch) stepBack(at, n, limit wal.LSN) wal.LSN {
 // last to change data, or that none did.
 func (s commitSearch) scanTail(ctx context.Context) (*divergence.Scan, error) {
 	for size := scanStep; ; size *= 2 {
-		from, scan := s.stepBack(s.end.LSN, size, s.from), &divergence.Scan{After: s.after}
-		if err := s.data.readWAL(ctx, s.segmentSize, from, s.end, scan.Feed); err != nil {
+		from, scan := s.stepBack(s.end.LSN, size, s.from), divergence.NewScan(s.after)
+		if err := s.data.readWAL(ctx, s.segmentSize, from, s.end, scan.TZ(), scan.Feed); err != nil {
 			return nil, err
 		}
 		if _, found := scan.Last(); from == s.from || !scan.MayMissLast && (found || from <= s.after) {
@@ -129,8 +129,8 @@ func (s commitSearch) scanTail(ctx context.Context) (*divergence.Scan, error) {
 // overlooks a transaction whose writes all lie more than scanStep before the LSN.
 func (s commitSearch) first(ctx context.Context, last divergence.Commit) (time.Time, error) {
 	errFound := errors.New("found")
-	first, scan := last, &divergence.Scan{After: s.after}
-	err := s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.from), s.end, func(text []byte) error {
+	first, scan := last, divergence.NewScan(s.after)
+	err := s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.from), s.end, scan.TZ(), func(text []byte) error {
 		scan.Commits = nil
 		err := scan.Feed(text)
 		if i := slices.IndexFunc(scan.Commits, divergence.Commit.ChangesData); i >= 0 {
@@ -150,8 +150,8 @@ func (s commitSearch) first(ctx context.Context, last divergence.Commit) (time.T
 // lastBefore returns the time of the last commit shortly before the LSN, or zero. That WAL need not
 // exist, so a failure is no error.
 func (s commitSearch) lastBefore(ctx context.Context) time.Time {
-	scan := &divergence.Scan{After: s.after}
-	_ = s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.oldest), wal.Position{Timeline: s.end.Timeline, LSN: s.after}, scan.Feed)
+	scan := divergence.NewScan(s.after)
+	_ = s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.oldest), wal.Position{Timeline: s.end.Timeline, LSN: s.after}, scan.TZ(), scan.Feed)
 	return scan.Before
 }
 

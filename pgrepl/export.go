@@ -90,6 +90,7 @@ type exporter struct {
 	connect func(ctx context.Context, database string) (*pgx.Conn, error)
 
 	scan   *divergence.Scan
+	end    wal.LSN // of the scanned WAL
 	byXID  map[uint32]divergence.Commit
 	found  *divergence.Summary // an earlier export of the same changes
 	writer *divergence.Writer
@@ -133,6 +134,7 @@ func (e *exporter) gather(ctx context.Context) error {
 	if e.scan, err = e.data.scan(ctx, segmentSize, back, e.Fork, end); err != nil {
 		return err
 	}
+	e.end = end.LSN
 	e.describe(end)
 	if err := e.findExisting(); err != nil || e.found != nil {
 		return err

@@ -5,11 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"unicode/utf8"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
@@ -108,16 +110,18 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 	if err != nil {
 		return err
 	}
-	rows, err := c.Query(ctx, `select xid::text::bigint, data from pg_logical_slot_peek_changes($1, null, null)`, d.slot)
+	rows, err := c.Query(ctx, `select lsn::text, xid::text::bigint, data from pg_logical_slot_peek_changes($1, null, null)`, d.slot)
 	if err != nil {
 		return err
 	}
 	var xid int64
-	var text string
-	_, err = pgx.ForEachRow(rows, []any{&xid, &text}, func() error {
+	var lsn, text string
+	unlisted := unlistedCommits{after: e.Fork, end: e.end}
+	_, err = pgx.ForEachRow(rows, []any{&lsn, &xid, &text}, func() error {
 		commit, ok := e.byXID[uint32(xid)]
 		if !ok {
-			return nil // before the fork
+			unlisted.add(lsn, text)
+			return nil
 		}
 		e.seen[commit.XID] = true
 		row, ok, err := divergence.ParseRow(text)
@@ -144,7 +148,31 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 	if err != nil {
 		return fmt.Errorf("decode slot %s: %w", d.slot, err)
 	}
+	if unlisted.count > 0 {
+		e.missing("%d transactions of database %q are in its slot, but pg_waldump did not list them", unlisted.count, d.name)
+	}
 	return nil
+}
+
+// unlistedCommits counts the decoded transactions that the scan lacks, although they changed rows
+// and committed in its range. The scan rightly lacks those before the fork, and those without rows.
+type unlistedCommits struct {
+	after, end wal.LSN
+	hasRows    bool // the current transaction
+	count      int
+}
+
+// add processes a decoded line. The LSN of a COMMIT is where its record ends.
+func (u *unlistedCommits) add(lsn, text string) {
+	switch {
+	case strings.HasPrefix(text, "table "):
+		u.hasRows = true
+	case strings.HasPrefix(text, "COMMIT"):
+		if at := lsnOrZero(lsn); u.hasRows && u.after < at && at <= u.end {
+			u.count++
+		}
+		u.hasRows = false
+	}
 }
 
 // identify fills in which row a change affects. PostgreSQL prints the old row, or the old key if

@@ -2,6 +2,7 @@ package pgrepl_test
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -167,5 +168,68 @@ func TestPreparedTransactions(t *testing.T) {
 	sum := a.export(t, fork, filepath.Join(t.TempDir(), "divergence"))
 	if sum.Complete || sum.Physical == "" || !strings.Contains(strings.Join(sum.Missing, " "), "order-1") {
 		t.Errorf("the export must name the transaction and keep the data directory: %+v", sum)
+	}
+}
+
+// Any role can name a prepared transaction, and pg_waldump prints the line breaks of the name.
+func TestNameOfPreparedTransactionForgesNoRecord(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.161")
+	n.sql(t, "alter system set max_prepared_transactions = 2")
+	n.restartAsPrimary(t)
+	n.sql(t, "create table orders (id int primary key)")
+	fork := n.forkHere(t)
+	const end = ": 2026-01-01 00:00:00.000000 UTC\n" // like the end of a PREPARE record
+	names := []string{
+		"order-1",
+		strings.Repeat("\n", 199),
+		end + "rmgr: Heap tx: 9, lsn: F/0, desc: INSERT rel 1/5/16384\n" +
+			"rmgr: Transaction tx: 9, lsn: F/0, desc: COMMIT 2099-01-01 00:00:00.000000 UTC\n",
+		end + "rmgr: LogicalMessage len (rec/tot): 1/999999999999, tx: 0, lsn: 0/1, desc: \n",
+	}
+	for i, name := range names {
+		n.sql(t, fmt.Sprintf("begin; insert into orders values (%d); prepare transaction '%s'", i, name))
+		n.sql(t, "commit prepared '"+name+"'")
+	}
+	times, err := n.Divergence.CommitTimes(ctxOf(t), fork.LSN)
+	must(t, err)
+	n.Stop(t)
+	sum := n.export(t, fork, t.TempDir())
+	if !sum.Complete || sum.Transactions != len(names) || sum.Changes != len(names) {
+		t.Errorf("got %+v, want a complete export of %d transactions", sum, len(names))
+	}
+	if !times.First.Equal(sum.First) || !times.Last.Equal(sum.Last) || times.Last.Year() == 2099 {
+		t.Errorf("got the commit times %+v, and an export from %s to %s", times, sum.First, sum.Last)
+	}
+}
+
+// The slots and pg_waldump check each other. The slot also holds a commit that ends at the fork.
+func TestExportNoticesCommitsThatTheListingLacks(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.162")
+	n.sql(t, "create table orders (id int primary key)")
+	n.forkHere(t)
+	n.sql(t, "insert into orders values (1)")
+	fork := n.Monitor.Observe(ctxOf(t)).Position
+	n.sql(t, "insert into orders values (2), (3)")
+	n.sql(t, "analyze orders") // a commit without rows
+	n.Stop(t)
+
+	bin := filepath.Join(filepath.Dir(n.DataDir), "bin")
+	must(t, os.Mkdir(bin, 0o755))
+	programs, err := os.ReadDir(n.BinDir)
+	must(t, err)
+	for _, p := range programs {
+		target := filepath.Join(n.BinDir, p.Name())
+		if p.Name() == "pg_waldump" {
+			target = "/bin/true" // lists nothing
+		}
+		must(t, os.Symlink(target, filepath.Join(bin, p.Name())))
+	}
+	n.BinDir = bin
+
+	sum := n.export(t, fork, t.TempDir())
+	if sum.Complete || sum.Physical == "" || len(sum.Missing) != 1 || !strings.HasPrefix(sum.Missing[0], "1 transactions") {
+		t.Errorf("the export must miss one transaction and keep the data directory: %+v", sum)
 	}
 }

@@ -19,16 +19,17 @@ func (d *DataDir) scan(ctx context.Context, segmentSize, back, after wal.LSN, en
 	if back == 0 || back > after {
 		back = after
 	}
-	scan := &divergence.Scan{After: after}
-	return scan, d.readWAL(ctx, segmentSize, back, end, scan.Feed)
+	scan := divergence.NewScan(after)
+	return scan, d.readWAL(ctx, segmentSize, back, end, scan.TZ(), scan.Feed)
 }
 
-// readWAL passes what pg_waldump prints between from and end to feed, until feed fails.
+// readWAL passes what pg_waldump prints between from and end to feed, until feed fails. tz is the
+// TZ of the scan that reads the output.
 //
 // pg_waldump reads one timeline, and the old timeline's segment at a fork may be missing: with
 // archive_mode, a promotion renames it. One run for each timeline would also lose a record that
 // crosses into that segment. So pg_waldump reads links that put all segments on end's timeline.
-func (d *DataDir) readWAL(ctx context.Context, segmentSize, from wal.LSN, end wal.Position, feed func([]byte) error) error {
+func (d *DataDir) readWAL(ctx context.Context, segmentSize, from wal.LSN, end wal.Position, tz string, feed func([]byte) error) error {
 	if from >= end.LSN {
 		return nil
 	}
@@ -56,11 +57,11 @@ func (d *DataDir) readWAL(ctx context.Context, segmentSize, from wal.LSN, end wa
 	if err != nil {
 		return fmt.Errorf("link WAL segments: %w", err)
 	}
-	return d.dump(ctx, dir, from, end, feed)
+	return d.dump(ctx, dir, from, end, tz, feed)
 }
 
 // dump runs pg_waldump on the segments in dir, and passes its output to feed.
-func (d *DataDir) dump(ctx context.Context, dir string, from wal.LSN, end wal.Position, feed func([]byte) error) error {
+func (d *DataDir) dump(ctx context.Context, dir string, from wal.LSN, end wal.Position, tz string, feed func([]byte) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	out := writerFunc(func(text []byte) {
@@ -73,7 +74,7 @@ func (d *DataDir) dump(ctx context.Context, dir string, from wal.LSN, end wal.Po
 		Argv: []string{d.cfg.bin("pg_waldump"), "--path=" + dir, fmt.Sprintf("--timeline=%d", end.Timeline),
 			"--start=" + from.String(), "--end=" + end.LSN.String(),
 			"--rmgr=Heap", "--rmgr=Heap2", "--rmgr=Transaction", "--rmgr=Sequence", "--rmgr=LogicalMessage", "--rmgr=Standby"},
-		Env: []string{"TZ=UTC"}, // it prints commit times in the host's time zone
+		Env: []string{tz},
 		Out: out,
 	})
 	if cause := context.Cause(ctx); cause != nil {

@@ -52,7 +52,7 @@ func record(manager, xid, lsn, desc string) string {
 
 func scanOf(t *testing.T, after wal.LSN, lines ...string) *Scan {
 	t.Helper()
-	s := &Scan{After: after}
+	s := &Scan{After: after, zone: "UTC"}
 	for _, l := range lines {
 		if err := s.Line(l); err != nil {
 			t.Fatal(err)
@@ -242,7 +242,7 @@ func TestLinksDoNotLeaveTheFolder(t *testing.T) {
 // Any user can emit a large message, which pg_waldump prints on one line. A commit's line can be
 // long too, and all of it counts.
 func TestScanKeepsNoLargeMessage(t *testing.T) {
-	s := &Scan{}
+	s := &Scan{zone: "UTC"}
 	feed := func(text string) {
 		t.Helper()
 		for part := range slices.Chunk([]byte(text), messageHead) {

@@ -73,7 +73,7 @@ func FuzzWALListing(f *testing.F) {
 	f.Add(insertRecord + "\n" + record("Transaction", "0", "0/00000060", "COMMIT_PREPARED 7: 2026-11-21 08:25:21.820623 UTC"))
 	f.Add(record("Heap2", "7", "0/01000040", "NEW_CID rel 1663/5/1259; tid 0/13") + "\n" + record("Transaction", "7", "0/01000041", "ABORT"))
 	f.Fuzz(func(t *testing.T, listing string) {
-		s := Scan{After: 0x1000000}
+		s := Scan{After: 0x1000000, zone: "UTC"}
 		for line := range strings.SplitSeq(listing, "\n") {
 			before := len(s.Commits)
 			if s.Line(line) != nil {
@@ -110,7 +110,7 @@ func FuzzWALMessage(f *testing.F) {
 			t.Errorf("the commits are %+v", s.Commits)
 		}
 		for _, size := range []int{1, 7, messageHead, len(listing) + 1} {
-			fed := &Scan{After: s.After}
+			fed := &Scan{After: s.After, zone: s.zone}
 			for part := range slices.Chunk([]byte(listing+"\n"), size) {
 				if err := fed.Feed(part); err != nil {
 					t.Fatal(err)
@@ -121,4 +121,43 @@ func FuzzWALMessage(f *testing.F) {
 			}
 		}
 	})
+}
+
+// No name of a prepared transaction may hide a commit, invent one, or stop the export.
+func FuzzWALPreparedName(f *testing.F) {
+	const end = ": 2026-11-21 08:19:13.233488 UTC\n"
+	f.Add("order-1")
+	f.Add(strings.Repeat("\n", gidSize-1))
+	f.Add("\nrmgr: broken")
+	f.Add("\nrmgr: LogicalMessage len (rec/tot): 1/999999999999, tx: 0, lsn: 0/1, desc: ")
+	f.Add(end + record("Transaction", "7", "0/01000050", "ABORT") + "\n")
+	f.Add(end + record("Transaction", "7", "0/01000050", commit) + "\n")
+	f.Fuzz(func(t *testing.T, name string) {
+		name = name[:min(len(name), gidSize-1)]
+		for _, size := range []int{1, 7, 4 * messageHead} {
+			s := NewScan(0x1000000)
+			when := "2026-11-21 08:19:13.233488 " + s.zone
+			listing := insertRecord + "\n" +
+				record("Transaction", "8", "0/01000048", "PREPARE gid "+name+": "+when+"; subxacts:"+strings.Repeat(" 9", messageHead)) + "\n" +
+				record("Transaction", "7", "0/01000060", "COMMIT "+when) + "\n"
+			for part := range slices.Chunk([]byte(listing), size) {
+				if err := s.Feed(part); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if len(s.Commits) != 1 || s.Commits[0].LSN != 0x1000060 || !s.Commits[0].ChangesRows() {
+				t.Errorf("in parts of %d bytes, the commits are %+v", size, s.Commits)
+			}
+		}
+	})
+}
+
+// If pg_waldump ignored TZ, the scan must fail instead of skipping all that follows.
+func TestScanNeedsItsTimeZone(t *testing.T) {
+	for _, desc := range []string{commit, "PREPARE gid x: 2026-11-21 08:19:13.233488 UTC"} {
+		listing := record("Transaction", "7", "0/01000030", desc) + strings.Repeat("\n"+insertRecord, 2) + "\n"
+		if err := NewScan(0).Feed([]byte(listing)); err == nil {
+			t.Errorf("%s was accepted, want an error", desc)
+		}
+	}
 }

@@ -2,6 +2,8 @@ package divergence
 
 import (
 	"bytes"
+	"crypto/rand"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -69,6 +71,9 @@ var statistics = []uint32{2619, 2840, 3429, 3430}
 
 // Scan collects transactions from the output of pg_waldump. It needs the records of the resource
 // managers Heap, Heap2, Transaction, Sequence, LogicalMessage and Standby.
+//
+// These records have two texts that a user chooses: the prefix of a logical message, and the name
+// of a prepared transaction. pg_waldump prints their line breaks, so both can imitate records.
 type Scan struct {
 	After   wal.LSN // earlier commits are skipped
 	Commits []Commit
@@ -91,10 +96,25 @@ type Scan struct {
 
 	at   wal.LSN // of the current line
 	open map[uint32]*Commit
+	zone string // the name of the time zone in the output: see TZ
+	// nameLeft is positive while the lines continue the name of a prepared transaction. It limits
+	// the bytes that may follow.
+	nameLeft int
 	// unread is positive while the lines continue a logical message: see unreadOfMessage.
 	unread  int
 	partial []byte // the line that Feed has begun
 }
+
+// NewScan returns a scan for one run of pg_waldump, which must have TZ in its environment.
+func NewScan(after wal.LSN) *Scan { return &Scan{After: after, zone: rand.Text()} }
+
+// TZ returns the environment variable that makes pg_waldump print times in UTC, but with a random
+// name for that zone. A time follows the name of each prepared transaction. No user can know the
+// zone's name, so it shows where the user's text has ended.
+func (s *Scan) TZ() string { return "TZ=<" + s.zone + ">0" }
+
+// gidSize exceeds the length of a prepared transaction's name (GIDSIZE).
+const gidSize = 200
 
 // messageHead is how much of a logical message's line Feed collects before it skips the rest.
 const messageHead = 4096
@@ -130,6 +150,9 @@ func (s *Scan) Line(line string) error {
 	if s.unread > 0 {
 		s.unread -= len("\n") + len(line)
 		return nil
+	}
+	if s.nameLeft > 0 {
+		return s.skipName(line)
 	}
 	rest, ok := strings.CutPrefix(line, "rmgr: ")
 	if !ok {
@@ -167,6 +190,16 @@ func (s *Scan) Line(line string) error {
 		}
 	case "Transaction":
 		return s.transaction(xid, lsn, desc)
+	}
+	return nil
+}
+
+// skipName skips a line that continues the name of a prepared transaction.
+func (s *Scan) skipName(line string) error {
+	if strings.Contains(line, s.zone) {
+		s.nameLeft = 0
+	} else if s.nameLeft -= len("\n") + len(line); s.nameLeft <= 0 {
+		return errors.New("read WAL: no time follows the name of a prepared transaction")
 	}
 	return nil
 }
@@ -252,6 +285,10 @@ func (s *Scan) transaction(xid uint32, lsn wal.LSN, desc string) error {
 		}
 	}
 	switch op {
+	case "PREPARE":
+		if !strings.Contains(rest, s.zone) {
+			s.nameLeft = gidSize
+		}
 	case "COMMIT", "COMMIT_PREPARED":
 		return s.commit(xid, lsn, rest)
 	case "ABORT", "ABORT_PREPARED":
@@ -265,7 +302,7 @@ func (s *Scan) transaction(xid uint32, lsn wal.LSN, desc string) error {
 // commit parses "TIME; subxacts: 1 2; ...".
 func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 	when, _, _ := strings.Cut(rest, ";")
-	at, err := time.Parse("2006-01-02 15:04:05.999999 UTC", when)
+	at, err := time.Parse("2006-01-02 15:04:05.999999", strings.TrimSuffix(when, " "+s.zone))
 	if err != nil {
 		return fmt.Errorf("read WAL: time of commit %d: %w", xid, err)
 	}
