@@ -277,11 +277,13 @@ func TestWhoIsRefused(t *testing.T) {
 	for _, vote := range []string{"detach", "offer-wal", "confirm-active", "minority-vote", "claim", "last-write", "drill", "trust", "gossip", "force", "divergence", "changes", "renew"} {
 		expectError(t, calls[vote](runner), 403, api.CodeForbidden)
 	}
+	expectError(t, runner.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", SkipFiles: true}), 403, api.CodeForbidden)
 	if len(s.node.asked)+len(s.node.offered)+len(s.node.targets)+len(s.node.confirmed)+len(s.node.claims)+s.node.forced != 0 {
 		t.Errorf("a refused request had an effect: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.confirmed, s.node.claims)
 	}
 	check(t, calls["report"](runner))
 	check(t, calls["set-active"](runner)) // operators may switch over from a runner
+	check(t, api.NewClient(s.as(t, "n2")).SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", SkipFiles: true}))
 }
 
 func TestJoinNeedsNoCertificate(t *testing.T) {

@@ -129,12 +129,15 @@ func Handler(b Backend) http.Handler {
 		answer(w, r, func(ctx context.Context, in LastWriteRequest) (any, error) { return b.Voter.LastWrite(ctx, in.After) })
 	}))
 	mux.Handle("POST /api/v1/set-active", b.members(b.activeOnly(func(w http.ResponseWriter, r *http.Request) {
-		by := b.Caller(r.TLS).Name
+		by := b.Caller(r.TLS)
 		answer(w, r, func(ctx context.Context, in SetActiveRequest) (any, error) {
+			if in.SkipFiles && by.Kind != cluster.Manager {
+				return nil, Errorf(http.StatusForbidden, CodeForbidden, "%s is a %s; only a manager may skip the wait for files", by.Name, by.Kind)
+			}
 			if in.Check {
 				return struct{}{}, b.Node.MayHandOver(ctx, in.Node)
 			}
-			why := fmt.Sprintf("%.200s, on %s", cmp.Or(cluster.OneLine(in.Why), "asked for by an operator"), by) // it becomes an event
+			why := fmt.Sprintf("%.200s, on %s", cmp.Or(cluster.OneLine(in.Why), "asked for by an operator"), by.Name) // it becomes an event
 			return struct{}{}, b.Node.HandOver(ctx, in.Node, why, in.SkipFiles)
 		})
 	})))
