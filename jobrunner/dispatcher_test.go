@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -224,10 +225,10 @@ func (n activeNode) dataChanges(t *testing.T, do func()) (count int) {
 	// This commit flushes the WAL.
 	must(t, conn.QueryRow(t.Context(), "select pg_logical_emit_message(true, 'end', '')::text").Scan(&to))
 	dump := exec.Command(filepath.Join(pgtest.BinDir, "pg_waldump"), "--path", n.db.DataDir, "--start", from, "--end", to)
-	dump.Env = []string{"TZ=UTC"}
+	scan := divergence.NewScan(0)
+	dump.Env = []string{scan.TZ()}
 	out, err := dump.Output()
 	must(t, err)
-	var scan divergence.Scan
 	for line := range strings.SplitSeq(string(out), "\n") {
 		must(t, scan.Line(line))
 	}
@@ -354,4 +355,32 @@ func TestScheduleThatSkipsWaitsForMaintenance(t *testing.T) {
 	soon, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	must(t, wait.Until(soon, 50*time.Millisecond, isQueued))
+}
+
+// lineCounter counts the lines of a log.
+type lineCounter struct{ atomic.Int64 }
+
+func (c *lineCounter) Write(p []byte) (int, error) {
+	c.Add(1)
+	return len(p), nil
+}
+
+// Every role may send notifications, and River logs each one that it cannot use.
+func TestNotificationsCannotFillTheLog(t *testing.T) {
+	t.Parallel()
+	ctx, began := t.Context(), time.Now()
+	n := newActiveNode(t, "127.71.15.121", "true", false)
+	var lines lineCounter
+	q, err := queue.Open(ctx, n.poolConfig(t), n.host.Config.Jobs, nil, slog.New(slog.NewTextHandler(&lines, nil)))
+	must(t, err)
+	must(t, q.Start(ctx))
+	for floods := 0; floods < 3; {
+		if lines.Load() > 0 { // River listens
+			floods++
+		}
+		execute(t, n.db, "select pg_notify('understudy_jobs.river_insert', 'x' || g) from generate_series(1, 500) g")
+	}
+	if got, limit := lines.Load(), 10+int64(time.Since(began)/(10*time.Second)); got > limit {
+		t.Errorf("River logged %d lines, want at most %d", got, limit)
+	}
 }

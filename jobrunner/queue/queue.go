@@ -23,6 +23,7 @@ import (
 	"github.com/riverqueue/river/rivermigrate"
 
 	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
@@ -78,6 +79,7 @@ func Open(ctx context.Context, conf *pgxpool.Config, declared config.Jobs, work 
 	for _, j := range declared {
 		queues[j.Name] = river.QueueConfig{MaxWorkers: j.Concurrency}
 	}
+	log = logs.Throttle(log, 10) // any role can send notifications, and River logs those that it drops
 	log = slog.New(warnings{log.Handler(), ctx.Done()})
 	q.river, err = river.NewClient[pgx.Tx](database, &river.Config{
 		Schema: pgrepl.JobsSchema, Queues: queues, Workers: workers, Logger: log, FetchCooldown: river.FetchCooldownMin,
