@@ -17,6 +17,8 @@ var (
 	ErrNotDiverged = errors.New("there is nothing to rewind")
 	// ErrNoSource means that the source of a copy accepts no session. The data directory is unchanged.
 	ErrNoSource = errors.New("the source accepts no session")
+	// ErrDamagedWAL means that a standby cannot replay all the WAL that it has received.
+	ErrDamagedWAL = errors.New("received WAL is damaged or missing")
 	// ErrNoDatabase is the answer of a runner or a witness to any request that needs a database.
 	ErrNoDatabase = errors.New("this node has no database")
 )

@@ -70,6 +70,8 @@ var (
 	ErrNotDiverged = cluster.ErrNotDiverged
 	// ErrNoSource means that the source of a copy accepts no session. The data directory is unchanged.
 	ErrNoSource = cluster.ErrNoSource
+	// ErrDamagedWAL means that a standby cannot replay all the WAL that it has received.
+	ErrDamagedWAL = cluster.ErrDamagedWAL
 	// ErrForeign means that the system identifier is not the expected one.
 	ErrForeign = errors.New("the data belongs to another database cluster")
 )

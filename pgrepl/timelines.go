@@ -36,13 +36,13 @@ func placeholderLine(fork wal.Position) string {
 // over its own, and shut down.
 //
 // It is idempotent. The error wraps ErrNotStandby on a primary, and ErrNotRunning without a server
-// or after forgetBeforeFork.
+// or after forgetBeforeFork. It wraps ErrDamagedWAL as that of Promote does.
 func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 	if n <= 0 {
 		return nil
 	}
 	defer wrap(&err, "skip %d timelines", n)
-	if err := r.UnblockReplay(ctx, true); err != nil { // as the promotion itself would
+	if err := r.finishReplay(ctx); err != nil {
 		return err
 	}
 	at, err := r.waitReplayed(ctx)

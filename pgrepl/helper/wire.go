@@ -52,6 +52,7 @@ var kinds = map[string]error{
 	"recovering":   pgrepl.ErrRecovering,
 	"not-diverged": pgrepl.ErrNotDiverged,
 	"no-source":    pgrepl.ErrNoSource,
+	"damaged-wal":  pgrepl.ErrDamagedWAL,
 	"foreign":      pgrepl.ErrForeign,
 	"canceled":     context.Canceled,
 	"deadline":     context.DeadlineExceeded,
