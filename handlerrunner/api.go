@@ -156,7 +156,8 @@ func (h *Handler) PrepareShutdown(ctx context.Context, down bool) {
 //
 // A node refuses if it has no database, holds the lease, or has confirmed another active node.
 func (h *Handler) Detach(ctx context.Context, by string, epoch cluster.Epoch, leaderIndex uint64) (election.Answer, error) {
-	return h.voter.answer(ctx, by, epoch, leaderIndex)
+	a, err := h.voter.answer(ctx, by, epoch, leaderIndex)
+	return a.WithUnreplayable(h.voter.state.get().Unreplayable), err
 }
 
 // OfferWAL lets the node to fetch this standby's WAL. This node must have promised the epoch.

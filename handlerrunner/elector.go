@@ -256,6 +256,9 @@ func (e *elector) ask(node cluster.Node, b election.Ballot) reply {
 	r := reply{from: node.Name}
 	if node.Name == e.Node {
 		r.Answer, r.err = e.voter.answer(ctx, e.Node, b.Epoch, b.View.LeaderIndex)
+		if !b.Forced {
+			r.Answer = r.WithUnreplayable(e.state.get().Unreplayable)
+		}
 	} else {
 		r.Answer, r.err = e.Peers.Detach(ctx, node, b.Epoch, b.View.LeaderIndex)
 	}

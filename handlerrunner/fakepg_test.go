@@ -151,6 +151,9 @@ func (p *fakePG) stop(clean bool) {
 func (p *fakePG) start() {
 	p.running, p.primary, p.cleanShutdown, p.unflushed = true, false, false, 0
 	p.walsenders, p.quorum = p.setting, p.setting
+	if p.damagedAt > 0 {
+		p.wal, p.damagedAt = p.wal[:p.damagedAt:p.damagedAt], 0
+	}
 	p.restartReplay()
 	p.h.w.flow()
 }
@@ -238,6 +241,9 @@ func (p *fakePG) Promote(ctx context.Context) (wal.Position, error) {
 	defer p.h.w.mu.Unlock()
 	if !p.running {
 		return wal.Position{}, cluster.ErrNotRunning
+	}
+	if p.damagedAt > 0 {
+		return wal.Position{}, cluster.ErrDamagedWAL
 	}
 	if p.failPromotes > 0 {
 		p.failPromotes--

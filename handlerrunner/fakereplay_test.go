@@ -25,6 +25,7 @@ type replay struct {
 	notDiverged bool  // a rewind has found nothing to do
 	tornRecord  bool  // the received WAL ends inside a record
 	tornSegment bool  // and at the end of a segment; that prevents streaming, even after a restart
+	damagedAt   int   // replay cannot get past this many records; a restart forgets the others
 
 	startTakes time.Duration // the crash recovery of the next start
 	readyAt    time.Time
@@ -78,6 +79,9 @@ func (p *fakePG) erasesTornRecord(up cluster.Upstream) bool {
 
 func (p *fakePG) observeReplay(db *cluster.Database) {
 	db.Replayed = p.lsn() - wal.LSN(p.remaining()/(10*time.Millisecond))
+	if p.damagedAt > 0 {
+		db.Replayed = wal.LSN(p.damagedAt * recordSize)
+	}
 	db.Lag = p.unreplayed
 	db.ReplayBlocked = p.conflict || p.paused || p.needsStart
 	if p.needsStart {

@@ -94,7 +94,7 @@ type Postgres interface {
 	// SkipTimelines makes the next promotion skip n timelines.
 	SkipTimelines(ctx context.Context, n int) error
 	// Promote ends recovery and returns the start of the new timeline. On a primary it changes
-	// nothing.
+	// nothing. Like SkipTimelines, it refuses with cluster.ErrDamagedWAL if replay ends too early.
 	Promote(ctx context.Context) (wal.Position, error)
 	// SetQuorum sets synchronous_standby_names. On a primary that waited for nobody, sessions are
 	// sure to wait only after the next checkpoint. After an error either quorum may be in effect.

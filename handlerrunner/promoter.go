@@ -2,6 +2,7 @@ package handlerrunner
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -97,6 +98,11 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	value := cluster.Leader{Node: p.Node, Epoch: epoch, Origins: append(p.state.get().Origins.upTo(tl), origin)}
 	want := quorum.Initial(view, p.otherManagers(view))
 	lease, start, err := p.endRecovery(ctx, view, value, want, skip)
+	if errors.Is(err, cluster.ErrDamagedWAL) {
+		return errors.Join(err, p.state.exclusively(func() error {
+			return p.state.update(func(n *nodeState) { n.Unreplayable = view.Elected.Position() })
+		}))
+	}
 	if err != nil {
 		return err
 	}

@@ -221,6 +221,7 @@ func (r *rejoiner) recordRebuilt(ctx context.Context, source cluster.Leader) err
 	r.db.setFollowedEpoch(0)
 	err := r.state.update(func(n *nodeState) {
 		n.Minority, n.MinorityLost, n.Opened, n.Origins, n.Rebuilt = nil, false, nil, nil, true
+		n.Unreplayable = wal.Position{}
 		if !source.Ready { // see promoter.allowRejoins
 			n.Origins = slices.Clone(source.Origins)
 		}

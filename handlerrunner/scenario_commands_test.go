@@ -119,6 +119,13 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 		}
 		return nil
 	},
+	"show-undecided": func(w *world, h *host, _ []string) error {
+		why := h.handler.elector.whyUndecided(h.handler.view.get())
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.note("", "%s", why)
+		return nil
+	},
 	"force": func(w *world, h *host, _ []string) error { // an operator forces a promotion
 		err := h.handler.Force(context.Background())
 		w.mu.Lock()
@@ -203,6 +210,8 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"block-replay":     func(_ *world, h *host, _ []string) error { h.pg.conflict = true; return nil },
 	"pause-replay":     func(_ *world, h *host, _ []string) error { h.pg.paused = true; return nil },
 	"tear-segment":     func(_ *world, h *host, _ []string) error { h.pg.tornRecord, h.pg.tornSegment = true, true; return nil },
+	"damage-wal":       func(_ *world, h *host, _ []string) error { h.pg.damagedAt = len(h.pg.wal); return nil },
+	"give-up-commits":  func(w *world, _ *host, _ []string) error { w.acked = nil; return nil },
 	"tear-record":      func(_ *world, h *host, _ []string) error { h.pg.tornRecord = true; return nil },
 	"deny-clients":     func(_ *world, h *host, _ []string) error { h.pg.allowsClients = false; return nil },
 	"fail-quorum":      func(_ *world, h *host, _ []string) error { h.pg.failQuorums++; return nil },

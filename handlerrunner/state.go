@@ -38,6 +38,9 @@ type savedState struct {
 	// Rebuilt is true from a rewind or a clone until the server is consistent. Until then it needs
 	// WAL, and cannot report its position.
 	Rebuilt bool `json:"rebuilt,omitempty"`
+	// Unreplayable is a position with which this node has won an election, and which its replay has
+	// then failed to reach. PostgreSQL forgets that position when it restarts.
+	Unreplayable wal.Position `json:"unreplayable,omitzero"`
 
 	// Minority is the minority partition whose WAL this node has, until the partition is healed.
 	Minority *cluster.Partition `json:"minority,omitempty"`

@@ -2,6 +2,7 @@ package election
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -62,6 +63,18 @@ func (b Ballot) forkedBelowFloor(a Answer) bool {
 // yet.
 func (b Ballot) isNewlyElected(node string) bool {
 	return node == b.View.Elected.Node && b.View.Elected.Epoch > b.View.Sync.Epoch
+}
+
+// WithUnreplayable returns the answer of a node that has received WAL up to a position, and has
+// failed to replay it. The node may have confirmed commits up to there, so the winner needs that
+// WAL. The node itself cannot win, unless it has replayed that far or left the timeline since.
+func (a Answer) WithUnreplayable(received wal.Position) Answer {
+	if a.Position.Timeline == received.Timeline && a.Position.LSN < received.LSN {
+		a.NotReady = fmt.Sprintf("its WAL is damaged between %s and %s. Start a node that has this WAL, or give it up with "+
+			"'understudy cluster set-active NAME --allow-data-loss'", a.Position.LSN, received.LSN)
+		a.Position = received
+	}
+	return a
 }
 
 // isBelowFloor reports whether a node lacks WAL that the sync set is known to have had. That is no
