@@ -13,20 +13,19 @@ import (
 func TestDamagedWALPreventsPromotion(t *testing.T) {
 	t.Parallel()
 	a, b := newPair(t, "127.10.9.171", "127.10.9.172")
-	ctx := ctxOf(t)
 	b.sql(t, "select pg_wal_replay_pause()")
-	waitFor(t, "replay pauses", func() bool { return b.Monitor.Observe(ctx).ReplayPaused })
+	waitFor(t, "replay pauses", func() bool { return b.Monitor.Observe(t.Context()).ReplayPaused })
 	a.sql(t, "create table notes (n int)")
 	a.sql(t, "select pg_switch_wal()")
 	a.sql(t, "insert into notes select generate_series(1, 1000)")
 	file := filepath.Join(b.Instance.DataDir, "pg_wal", a.query(t, "select pg_walfile_name(pg_current_wal_lsn())"))
-	end := a.Monitor.Observe(ctx).Position.LSN
-	waitFor(t, "the WAL arrives", func() bool { return b.Monitor.Observe(ctx).Position.LSN >= end })
-	_, err := b.Replication.Detach(ctx)
+	end := a.Monitor.Observe(t.Context()).Position.LSN
+	waitFor(t, "the WAL arrives", func() bool { return b.Monitor.Observe(t.Context()).Position.LSN >= end })
+	_, err := b.Replication.Detach(ctxOf(t))
 	must(t, err)
 
 	must(t, os.Rename(file, file+".away"))
-	if at, err := b.Replication.Promote(ctx); !errors.Is(err, pgrepl.ErrDamagedWAL) {
+	if at, err := b.Replication.Promote(ctxOf(t)); !errors.Is(err, pgrepl.ErrDamagedWAL) {
 		t.Fatalf("promotion without a segment: at %s, error %v", at, err)
 	}
 
@@ -40,14 +39,14 @@ func TestDamagedWALPreventsPromotion(t *testing.T) {
 	must(t, err)
 	_, err = f.WriteAt([]byte{2, 2, 2, 2}, firstRecord)
 	must(t, errors.Join(err, os.Rename(file+".away", file)))
-	if err := b.Replication.SkipTimelines(ctx, 1); !errors.Is(err, pgrepl.ErrDamagedWAL) {
+	if err := b.Replication.SkipTimelines(ctxOf(t), 1); !errors.Is(err, pgrepl.ErrDamagedWAL) {
 		t.Fatalf("skipping a timeline with a damaged record: error %v", err)
 	}
 
 	_, err = f.WriteAt(length, firstRecord)
 	must(t, err)
-	waitFor(t, "replay continues", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
-	_, err = b.Replication.Promote(ctx)
+	waitFor(t, "replay continues", func() bool { return b.Monitor.Observe(t.Context()).Replayed >= end })
+	_, err = b.Replication.Promote(ctxOf(t))
 	must(t, err)
 	if got := b.query(t, "select count(*)::text from notes"); got != "1000" {
 		t.Errorf("the repaired standby has %s rows, want 1000", got)
