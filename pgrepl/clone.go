@@ -28,10 +28,12 @@ type Copier struct {
 // Clone replaces the data directory with a copy from a primary or a standby, and configures it to
 // follow that upstream. The server must be stopped. progress may be nil.
 //
-// Clone makes the copy next to the data directory, checks it, and swaps it in atomically. So a
-// failed or canceled clone changes nothing, and the next one removes its leftovers. The previous
-// directory becomes DATADIR.old-TIME, of which the two newest are kept. A directory that SetAside
-// recorded is kept permanently, and so is another database.
+// Clone makes the copy next to the data directory, checks it and the configuration, and swaps it in
+// atomically. The previous directory becomes DATADIR.old-TIME, of which the two newest are kept. A
+// directory that SetAside recorded is kept permanently, and so is another database.
+//
+// A clone that fails before the swap leaves the data directory as it is. The next clone removes the
+// copy of a failed one, also if it was swapped in.
 //
 // It returns ErrRunning, ErrBusy, ErrNoSpace, or ErrForeign if the upstream's system identifier is
 // not from.SystemID.
@@ -52,8 +54,15 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 	if err != nil {
 		return err
 	}
+	if isMountRoot(cp.cfg.DataDir) {
+		return fmt.Errorf("%s is a mount point, so a clone cannot replace it; mount the disk on a folder above it", cp.cfg.DataDir)
+	}
+	// Test the configuration before the long copy. Our own folder has no postgresql.auto.conf.
+	if err := cp.settings.prepareFor(ctx, cp.cfg.own("")); err != nil {
+		return err
+	}
 	temp := cloneDir(cp.cfg.DataDir)
-	if err := cp.user.removeAll(temp); err != nil {
+	if err := cp.removeLeftovers(temp, src.systemID); err != nil {
 		return fmt.Errorf("remove the leftovers of an earlier clone: %w", err)
 	}
 	if err := cp.enoughSpace(src.size); err != nil {
@@ -75,8 +84,35 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 	return cp.data.prune()
 }
 
-// copyApp is the application_name of a base backup. A base backup reports what it has flushed, so
-// under the node's name it would confirm commits.
+// isMountRoot reports whether something is mounted on dir, so that dir cannot be renamed. Unlike
+// isMountPoint, it is true for a bind mount, and false for a subvolume.
+func isMountRoot(dir string) bool {
+	var st unix.Statx_t
+	return unix.Statx(unix.AT_FDCWD, dir, unix.AT_SYMLINK_NOFOLLOW, 0, &st) == nil && st.Attributes&unix.STATX_ATTR_MOUNT_ROOT != 0
+}
+
+// removeLeftovers deletes temp. It also deletes a data directory that an unfinished clone of this
+// database has swapped in. Otherwise each attempt would leave another old directory.
+func (cp *Copier) removeLeftovers(temp, systemID string) error {
+	dir := cp.cfg.DataDir
+	if err := cp.user.removeAll(temp); err != nil || exists(completeMark(dir)) || !cp.user.isUnusedClone(dir) || cp.data.SystemID() != systemID {
+		return err
+	}
+	if err := cp.user.rename(dir, temp); err != nil { // so that a crash leaves no part of it in place
+		return err
+	}
+	return cp.user.removeAll(temp)
+}
+
+// isUnusedClone reports whether Clone made dir, and no server has run on it. A server renames
+// backup_label before it replays any WAL.
+func (u *systemUser) isUnusedClone(dir string) bool {
+	label, _ := u.ReadFile(filepath.Join(dir, "backup_label"))
+	return strings.Contains(string(label), "\nLABEL: "+copyApp+"\n")
+}
+
+// copyApp is the label and the application_name of a base backup. A base backup reports what it has
+// flushed, so under the node's name it would confirm commits.
 const copyApp = "understudy clone"
 
 // progressLine matches the progress reports of pg_basebackup and pg_rewind.
@@ -86,7 +122,7 @@ var progressLine = regexp.MustCompile(`^\d+/\d+ kB \(`)
 func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
 	progress(fmt.Sprintf("copying up to %s from %s", megabytes(src.size), from))
 	argv := []string{cp.cfg.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + cp.cfg.conninfo(from, setting{"application_name", copyApp}),
-		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--checkpoint=fast", "--progress", "--no-password"}
+		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--label=" + copyApp, "--checkpoint=fast", "--progress", "--no-password"}
 	_, err := cp.user.Run(ctx, command.Op{
 		Label: "copy the database", Argv: argv,
 		Env:  []string{"PGOPTIONS=-c statement_timeout=0 -c wal_sender_timeout=60s"},
@@ -123,6 +159,9 @@ func (cp *Copier) copyError(err error, size int64) error {
 // starting, but not a server outside it. swapIn returns ErrRunning if such a server runs, and kills
 // one that starts after that check.
 func (cp *Copier) swapIn(ctx context.Context, temp string) error {
+	if err := cp.checkSettings(ctx, temp); err != nil {
+		return errors.Join(err, cp.user.removeAll(temp))
+	}
 	if cp.data.postmaster() != 0 {
 		return errors.Join(ErrRunning, cp.user.removeAll(temp))
 	}
@@ -139,6 +178,17 @@ func (cp *Copier) swapIn(ctx context.Context, temp string) error {
 		}
 	}
 	return cp.user.Do(func() error { return syncPath(filepath.Dir(cp.cfg.DataDir)) })
+}
+
+// checkSettings fails if this node cannot run with the ALTER SYSTEM settings of a copy. It first
+// removes those that understudy manages.
+func (cp *Copier) checkSettings(ctx context.Context, temp string) error {
+	cfg := *cp.cfg
+	cfg.DataDir = temp
+	if err := (&DataDir{cfg: &cfg, user: cp.user}).resetOverridden(); err != nil {
+		return err
+	}
+	return cp.settings.prepareFor(ctx, temp)
 }
 
 // exchange puts temp in place, and returns the new name of the data directory, if there was one. It
@@ -164,6 +214,9 @@ func (cp *Copier) exchange(temp string) (old string, err error) {
 	err = unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, cp.cfg.DataDir, unix.RENAME_EXCHANGE)
 	if errors.Is(err, syscall.EINVAL) || errors.Is(err, syscall.ENOSYS) {
 		err = renameBoth(old, cp.cfg.DataDir) // the file system has no atomic exchange
+	}
+	if err != nil && cp.user.isUnusedClone(old) {
+		err = errors.Join(err, os.RemoveAll(old))
 	}
 	return old, err
 }

@@ -297,15 +297,10 @@ func (u Upstream) String() string {
 
 // writeStatic writes conf.d/understudy.conf, checks that it takes effect, and raises the limits.
 func (s *Settings) writeStatic(ctx context.Context) error {
-	before, err := s.readOriginals()
-	if err != nil {
+	if err := s.installStatic(ctx, s.cfg.DataDir); err != nil {
 		return err
 	}
-	if err := s.user.writeFile(s.cfg.staticFile(), s.cfg.staticConf(before.Sockets), 0o640); err != nil {
-		return err
-	}
-	err = s.checkInEffect(ctx, setting{"hba_file", s.cfg.own("pg_hba.conf")}, setting{"restart_after_crash", "off"}, setting{"data_directory", s.cfg.DataDir})
-	if err != nil {
+	if err := s.checkDataDirectory(ctx); err != nil {
 		return err
 	}
 	if err := s.user.remove(s.cfg.limitsFile()); err != nil { // Parameters may be higher now
@@ -314,10 +309,46 @@ func (s *Settings) writeStatic(ctx context.Context) error {
 	return s.RaiseLimits(ctx)
 }
 
-// checkInEffect fails if the configuration files give a setting another value.
-func (s *Settings) checkInEffect(ctx context.Context, settings ...setting) error {
+// installStatic writes conf.d/understudy.conf, and checks that it takes effect for a server on dir.
+func (s *Settings) installStatic(ctx context.Context, dir string) error {
+	before, err := s.readOriginals()
+	if err != nil {
+		return err
+	}
+	if err := s.user.writeFile(s.cfg.staticFile(), s.cfg.staticConf(before.Sockets), 0o640); err != nil {
+		return err
+	}
+	return s.checkInEffect(ctx, dir, setting{"hba_file", s.cfg.own("pg_hba.conf")}, setting{"restart_after_crash", "off"})
+}
+
+func (s *Settings) checkDataDirectory(ctx context.Context) error {
+	return s.checkInEffect(ctx, s.cfg.DataDir, setting{"data_directory", s.cfg.DataDir})
+}
+
+// prepareFor writes the files in conf.d. It fails if PostgreSQL would reject the configuration once
+// dir is the data directory. The old settings then stay.
+func (s *Settings) prepareFor(ctx context.Context, dir string) error {
+	// Ignore other errors. The present data directory may be missing, or have invalid settings.
+	if err := s.checkDataDirectory(ctx); errors.Is(err, ErrOverridden) {
+		return err
+	}
+	if err := s.createDynamic(); err != nil {
+		return err
+	}
+	old, err := s.user.readOptional(s.cfg.staticFile())
+	if err != nil {
+		return err
+	}
+	if err = s.installStatic(ctx, dir); err != nil && old != "" {
+		err = errors.Join(err, s.user.writeFile(s.cfg.staticFile(), old, 0o640))
+	}
+	return err
+}
+
+// checkInEffect fails if the configuration files give a setting another value for a server on dir.
+func (s *Settings) checkInEffect(ctx context.Context, dir string, settings ...setting) error {
 	for _, want := range settings {
-		got, err := s.data.configured(ctx, want.name)
+		got, err := s.data.configuredIn(ctx, dir, want.name)
 		if err != nil {
 			return err
 		}

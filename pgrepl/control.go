@@ -147,10 +147,16 @@ func (d *DataDir) SystemID() string {
 
 // configured returns a setting's value in the configuration files. It needs no running server.
 func (d *DataDir) configured(ctx context.Context, name string) (string, error) {
-	out, err := d.user.Run(ctx, command.Op{
-		Label: "read setting " + name,
-		Argv:  []string{d.cfg.bin("postgres"), "-D", d.cfg.DataDir, "-c", "config_file=" + d.cfg.ConfigFile, "-C", name},
-	})
+	return d.configuredIn(ctx, d.cfg.DataDir, name)
+}
+
+// configuredIn is like configured, but reads the postgresql.auto.conf in dir, if there is one.
+func (d *DataDir) configuredIn(ctx context.Context, dir, name string) (string, error) {
+	argv := []string{d.cfg.bin("postgres"), "-D", dir, "-c", "config_file=" + d.cfg.ConfigFile, "-C", name}
+	if dir != d.cfg.DataDir {
+		argv = append(argv, "-c", "data_directory="+dir)
+	}
+	out, err := d.user.Run(ctx, command.Op{Label: "read setting " + name, Argv: argv})
 	return strings.TrimSpace(out), err
 }
 

@@ -65,7 +65,7 @@ func (s *Settings) missingConf(ctx context.Context) string {
 	}
 	included := slices.ContainsFunc(s.readConf(s.cfg.ConfigFile, 0), func(l confLine) bool { return l.name == ourFiles })
 	// PostgreSQL has the last word, because readConf does not recognize our files behind a link.
-	if !included && errors.Is(s.checkInEffect(ctx, setting{"hba_file", s.cfg.own("pg_hba.conf")}), ErrOverridden) {
+	if !included && errors.Is(s.checkInEffect(ctx, s.cfg.DataDir, setting{"hba_file", s.cfg.own("pg_hba.conf")}), ErrOverridden) {
 		return s.cfg.ConfigFile + " lacks the line include_dir = 'conf.d'; add it, and reload PostgreSQL"
 	}
 	return ""
