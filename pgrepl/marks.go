@@ -60,6 +60,34 @@ func (d *DataDir) Complete() bool {
 	return err == nil && id == c.SystemID && !outdated
 }
 
+// lostMark returns a mark that somebody has deleted from beside a database, or "". Nothing rewrites
+// it: a directory on the wrong disk can look the same.
+func (d *DataDir) lostMark() string {
+	if d.missingMark() == "" {
+		return ""
+	}
+	unlock, err := d.lockWith((*flock.Flock).TryRLock)
+	if err != nil { // a rebuild is under way, and writes the marks last
+		return ""
+	}
+	defer unlock()
+	return d.missingMark()
+}
+
+func (d *DataDir) missingMark() string {
+	dir := d.cfg.DataDir
+	_, outdated := d.missedStarts()
+	switch {
+	case d.SystemID() == "" || exists(rewindMark(dir)) || d.user.isUnusedClone(dir):
+		return ""
+	case !exists(completeMark(dir)):
+		return completeMark(dir)
+	case outdated && !exists(startsMark(dir)):
+		return startsMark(dir)
+	}
+	return ""
+}
+
 // MarkComplete marks the data directory as complete. A new cluster calls it for its first node.
 func (d *DataDir) MarkComplete(ctx context.Context) error {
 	if d.isHalfRewound() {

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gofrs/flock"
+
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -214,4 +216,27 @@ func TestDetachAfterRewriteWithoutReload(t *testing.T) {
 	if o := restarted.Monitor.Observe(ctx); o.State != pgrepl.StateUp || o.Upstream != "" {
 		t.Errorf("after Detach, the server is %s with the upstream %q", o.State, o.Upstream)
 	}
+}
+
+// "rm -r DATADIR.*" also deletes the marks, and the server would never start again.
+func TestMissingMarksAreReported(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	dir := a.Instance.DataDir
+	for _, mark := range []string{dir + ".starts", dir + ".complete"} {
+		a.wantProblem(t, "")
+		must(t, os.Rename(mark, mark+".moved"))
+		a.wantProblem(t, mark+" is missing")
+		must(t, os.Rename(mark+".moved", mark))
+	}
+	a.Stop(t)
+	must(t, os.Remove(dir+".complete"))
+	a.wantProblem(t, dir+".complete is missing")
+
+	rebuild := flock.New(dir + ".lock")
+	must(t, rebuild.Lock())
+	a.wantProblem(t, "")
+	must(t, rebuild.Close())
+	must(t, os.WriteFile(dir+".rewinding", nil, 0o644))
+	a.wantProblem(t, "")
 }

@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -129,9 +130,14 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 			return r, err
 		}
 	}
+	var lost string
+	if mark := s.data.lostMark(); mark != "" {
+		lost = mark + ` is missing, so this node cannot start PostgreSQL or be elected; ` +
+			`see "A file beside the data directory is missing" in docs/guides/troubleshooting.md`
+	}
 	r, err = s.reportShared(ctx, settings)
 	if isDown(err) {
-		return cluster.SettingsReport{}, nil
+		return cluster.SettingsReport{Problem: lost}, nil
 	}
 	if err != nil {
 		return r, err
@@ -142,6 +148,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if problems := s.overrides(); len(problems) > 0 {
 		r.Problem = problems[0].What + "; " + problems[0].Remedy
 	}
+	r.Problem = cmp.Or(lost, r.Problem)
 	return r, nil
 }
 
