@@ -34,7 +34,7 @@ func parseSetting(line string) setting {
 // understudy manages. It needs neither a server nor Prepare. It quotes no value, which may hold a
 // password.
 func (s *Settings) overrides() (problems []Problem) {
-	ours := map[string]string{"data_directory": s.cfg.DataDir}
+	ours := map[string]string{"data_directory": s.cfg.DataDir, "promote_trigger_file": ""}
 	for line := range strings.Lines(s.cfg.staticConf("")) {
 		set := parseSetting(line)
 		ours[set.name] = set.value
@@ -42,11 +42,14 @@ func (s *Settings) overrides() (problems []Problem) {
 	lines := s.readConf(s.cfg.ConfigFile, 0)
 	after := false
 	for i, line := range lines {
-		if after = after || line.name == ourFiles; !after || !slices.Contains(ownNames(), line.name) {
+		after = after || line.name == ourFiles
+		// Our files cannot clear this setting, because PostgreSQL 16 and later refuse its name.
+		isTrigger := line.name == "promote_trigger_file"
+		if !after && !isTrigger || !slices.Contains(ownNames(), line.name) {
 			continue
 		}
 		want, fixed := ours[line.name]
-		overruled := slices.ContainsFunc(lines[i+1:], func(l confLine) bool { return l.name == line.name || l.name == ourFiles })
+		overruled := slices.ContainsFunc(lines[i+1:], func(l confLine) bool { return l.name == line.name || l.name == ourFiles && !isTrigger })
 		if !overruled && (!fixed || normalValue(line.value) != normalValue(want)) {
 			problems = append(problems, Problem{
 				fmt.Sprintf("line %d of %s sets %s, which understudy manages", line.number, line.file, line.name), "remove that line"})

@@ -240,3 +240,14 @@ func TestMissingMarksAreReported(t *testing.T) {
 	must(t, os.WriteFile(dir+".rewinding", nil, 0o644))
 	a.wantProblem(t, "")
 }
+
+// understudy's files cannot clear promote_trigger_file, because PostgreSQL 16 refuses that name.
+func TestPromoteTriggerFileIsReported(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.wantProblem(t, "")
+	file := filepath.Join(filepath.Dir(a.ConfigFile), "conf.d", "early.conf")
+	const line = "promote_trigger_file = 'promote-me'\n"
+	must(t, os.WriteFile(file, []byte(line), 0o644))
+	a.wantProblem(t, "line 1 of "+file+" sets promote_trigger_file")
+}
