@@ -78,7 +78,7 @@ func CheckUnits(ctx context.Context, h *node.Host) error {
 		if err != nil && !errors.Is(err, services.ErrUnknownUnit) { // it may be installed later
 			return err
 		}
-		problems = append(problems, checkName(unit, d), checkTrigger(unit, d, listed), checkWants(unit, d, listed), checkKillMode(unit, d, listed))
+		problems = append(problems, checkName(unit, d), checkTrigger(unit, d, listed), checkWants(unit, d, listed))
 		if d.Enabled {
 			enabled = append(enabled, unit)
 		}
@@ -127,14 +127,6 @@ func checkWants(unit string, d services.Definition, listed config.Services) erro
 		}
 	}
 	return errors.Join(problems...)
-}
-
-// checkKillMode refuses a leader unit whose stop leaves processes running.
-func checkKillMode(unit string, d services.Definition, listed config.Services) error {
-	if !d.KeepsChildren || !slices.Contains(listed.Leader, unit) {
-		return nil
-	}
-	return fmt.Errorf("processes of %[1]s would keep running on a former active node, because it has KillMode=process or none, and no ExecStop=; run 'sudo systemctl edit %[1]s', and add the two lines [Service] and KillMode=mixed", unit)
 }
 
 // preflightDatabase is the part of preflight for a manager. It also reports whether PostgreSQL is

@@ -98,16 +98,3 @@ func TestAnAlwaysUnitMustNotStartALeaderUnit(t *testing.T) {
 		}
 	}
 }
-
-func TestOnlyALeaderUnitMustEndItsChildren(t *testing.T) {
-	listed := config.Services{Always: []string{"ssh"}, Leader: []string{"cron"}}
-	for _, c := range []struct {
-		unit           string
-		keeps, refused bool
-	}{{"cron", true, true}, {"cron", false, false}, {"ssh", true, false}} {
-		err := checkKillMode(c.unit, services.Definition{KeepsChildren: c.keeps}, listed)
-		if (err != nil) != c.refused {
-			t.Errorf("%+v: got %v", c, err)
-		}
-	}
-}

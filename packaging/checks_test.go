@@ -25,11 +25,10 @@ services:
 END
 `
 
-// unsafeDropIns let the worker run on two nodes.
-const unsafeDropIns = `cd /run/systemd/system
-mkdir web.service.d worker.service.d
+// unsafeDropIn lets the worker run on two nodes.
+const unsafeDropIn = `cd /run/systemd/system
+mkdir web.service.d
 printf '[Unit]\nRequires=worker.service\n' >web.service.d/unsafe.conf
-printf '[Service]\nKillMode=process\n' >worker.service.d/unsafe.conf
 systemctl daemon-reload
 `
 
@@ -37,15 +36,15 @@ systemctl daemon-reload
 // could run on two nodes.
 func (h *host) refusesUnsafeUnits(start string) {
 	h.t.Helper()
-	h.do(application + unsafeDropIns)
+	h.do(application + unsafeDropIn)
 	const disable = "systemctl disable worker.service"
 	said := h.do("! " + start + " 2>&1")
-	for _, remedy := range []string{disable, "move web.service to leader:", "KillMode=mixed"} {
+	for _, remedy := range []string{disable, "move web.service to leader:"} {
 		if !strings.Contains(said, remedy) {
 			h.t.Errorf("start does not say %q: %s", remedy, said)
 		}
 	}
-	h.do("rm --recursive /run/systemd/system/web.service.d /run/systemd/system/worker.service.d\n" + disable)
+	h.do("rm --recursive /run/systemd/system/web.service.d\n" + disable)
 }
 
 // checksRun checks the application checks and the checksum of a leader unit under systemd.

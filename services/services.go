@@ -24,6 +24,10 @@ type State struct {
 
 	// Restarts counts the automatic restarts. A start by hand may reset it.
 	Restarts int `json:"restarts"`
+
+	// Leftovers is true for a dead unit that still has processes. KillMode=process or none, and
+	// SendSIGKILL=no, allow that.
+	Leftovers bool `json:"leftovers,omitempty"`
 }
 
 // Owns reports whether a living process belongs to the unit. That is unknown for any but the main
@@ -61,10 +65,6 @@ type Definition struct {
 	// Leaves has the units that this timer, socket or path starts, and that its stop leaves running.
 	Leaves     []string `json:"leaves,omitempty"`
 	Persistent bool     `json:"persistent,omitempty"` // a timer that makes up for missed runs
-
-	// KeepsChildren is true for a service whose stop ends at most its main process. An ExecStop=
-	// counts as ending all of them, as that of a SysV script does.
-	KeepsChildren bool `json:"keeps_children,omitempty"`
 }
 
 // The values of State.Sub that we use. systemd has more.

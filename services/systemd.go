@@ -320,6 +320,8 @@ func stateOf(unit string, properties map[string]any) (State, error) {
 	}
 	s.Sub, _ = properties["SubState"].(string)
 	s.Result, _ = properties["Result"].(string)
+	cgroup, _ := properties["ControlGroup"].(string) // systemd removes it once it is empty
+	s.Leftovers = s.Dead() && cgroup != ""
 	if pid, ok := properties["MainPID"].(uint32); ok {
 		s.MainPID = int(pid)
 	}
@@ -369,9 +371,6 @@ func definitionOf(properties map[string]any) Definition {
 	for _, dependency := range []string{"ConsistsOf", "RequiredBy", "BoundBy", "PropagatesStopTo"} {
 		stops, _ := properties[dependency].([]string)
 		d.Leaves = slices.DeleteFunc(d.Leaves, func(unit string) bool { return slices.Contains(stops, unit) })
-	}
-	if stops, isService := properties["ExecStop"].([][]any); isService && len(stops) == 0 {
-		d.KeepsChildren = properties["KillMode"] == "process" || properties["KillMode"] == "none"
 	}
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
 		path, _ := starts[0][0].(string)

@@ -61,17 +61,20 @@ func TestStateOf(t *testing.T) {
 		want   State
 		err    error
 	}{
-		"running":      {nil, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0}, nil},
-		"failed":       {map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0), "Result": "signal"}, State{cluster.No, "failed", 0, time.Unix(1_700_000_000, 0), "signal", false, 0}, nil},
-		"auto-restart": {map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)}, State{cluster.No, "auto-restart", 0, time.Unix(1_700_000_000, 0), "success", false, 0}, nil},
+		"running":      {nil, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
+		"failed":       {map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0), "Result": "signal"}, State{cluster.No, "failed", 0, time.Unix(1_700_000_000, 0), "signal", false, 0, false}, nil},
+		"auto-restart": {map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)}, State{cluster.No, "auto-restart", 0, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
 		"waits for another unit": {map[string]any{"ActiveState": "inactive", "SubState": "dead", "Job": []any{uint32(7), "/job/7"}},
-			State{cluster.No, "dead", 42, time.Unix(1_700_000_000, 0), "success", true, 0}, nil},
-		"restarted":    {map[string]any{"NRestarts": uint32(3)}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 3}, nil},
-		"no unit file": {map[string]any{"LoadState": "not-found", "ActiveState": "inactive"}, State{Active: cluster.No, Sub: "not-found"}, ErrUnknownUnit},
-		"file deleted": {map[string]any{"LoadState": "not-found"}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0}, nil},
-		"never ran":    {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success", false, 0}, nil},
+			State{cluster.No, "dead", 42, time.Unix(1_700_000_000, 0), "success", true, 0, false}, nil},
+		"left processes": {map[string]any{"ActiveState": "inactive", "SubState": "dead", "MainPID": uint32(0), "ControlGroup": "/a"},
+			State{cluster.No, "dead", 0, time.Unix(1_700_000_000, 0), "success", false, 0, true}, nil},
+		"has processes": {map[string]any{"ControlGroup": "/a"}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
+		"restarted":     {map[string]any{"NRestarts": uint32(3)}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 3, false}, nil},
+		"no unit file":  {map[string]any{"LoadState": "not-found", "ActiveState": "inactive"}, State{Active: cluster.No, Sub: "not-found"}, ErrUnknownUnit},
+		"file deleted":  {map[string]any{"LoadState": "not-found"}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
+		"never ran":     {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success", false, 0, false}, nil},
 		"a word of a newer systemd": {map[string]any{"ActiveState": "pondering"},
-			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0}, nil},
+			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
 	} {
 		properties := healthy()
 		for k, v := range c.change {
@@ -101,26 +104,6 @@ func TestDefinitionOf(t *testing.T) {
 	d = definitionOf(map[string]any{"Triggers": []string{"a", "b", "c"}, "ConsistsOf": []string{"a"}, "RequiredBy": []string{"c"}, "Persistent": true})
 	if !slices.Equal(d.Leaves, []string{"b"}) || !d.Persistent {
 		t.Errorf("got %+v", d)
-	}
-}
-
-func TestKeepsChildren(t *testing.T) {
-	none, script := [][]any{}, [][]any{{"/etc/init.d/app"}}
-	for _, c := range []struct {
-		mode  string
-		stop  any // nil unless the unit is a service
-		keeps bool
-	}{
-		{"process", none, true},
-		{"none", none, true},
-		{"mixed", none, false},
-		{"control-group", none, false},
-		{"process", script, false},
-		{"process", nil, false},
-	} {
-		if d := definitionOf(map[string]any{"KillMode": c.mode, "ExecStop": c.stop}); d.KeepsChildren != c.keeps {
-			t.Errorf("%+v: got %v", c, d.KeepsChildren)
-		}
 	}
 }
 

@@ -134,7 +134,7 @@ func fence(ctx context.Context, f node.Fence, units node.Units, pg server, log *
 	}
 	for _, unit := range f.Leader {
 		go func() { // the switch must not wait for a slow unit
-			log.Warn("leader unit stopped", "unit", unit, "error", units.Stop(ctx, unit))
+			log.Warn("leader unit stopped", "unit", unit, "error", services.StopAndKill(ctx, units, unit))
 		}()
 	}
 	return nil

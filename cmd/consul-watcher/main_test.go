@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/services"
 )
 
 // hungLog blocks each message until the test ends.
@@ -42,6 +43,11 @@ func (u *recordedUnits) Kill(_ context.Context, unit string, _ syscall.Signal) e
 	return u.record("kill " + unit)
 }
 
+// State says that the worker has left processes long ago.
+func (*recordedUnits) State(_ context.Context, unit string) (services.State, error) {
+	return services.State{Leftovers: unit == "worker"}, nil
+}
+
 func (u *recordedUnits) StopServer(context.Context, time.Duration) (int, error) {
 	return 7, u.record("signal")
 }
@@ -52,7 +58,7 @@ func TestFenceDoesNotWaitForTheLog(t *testing.T) {
 		go fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer", "worker"}}, units, units, log)
 		synctest.Wait()
 		slices.Sort(units.calls)
-		if want := []string{"kill postgresql", "stop mailer", "stop worker"}; !slices.Equal(units.calls, want) {
+		if want := []string{"kill postgresql", "kill worker", "stop mailer", "stop worker"}; !slices.Equal(units.calls, want) {
 			t.Errorf("got %q, want %q", units.calls, want)
 		}
 	})

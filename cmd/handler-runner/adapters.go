@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -24,6 +25,7 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/services"
 )
 
 // adapters connects the Handler to this host and to the cluster.
@@ -82,7 +84,7 @@ func (a *adapters) options() handlerrunner.Options {
 	return handlerrunner.Options{
 		Node: a.host.Record.Node.Name, Kind: a.host.Record.Node.Kind, Version: node.Version,
 		State: a.host.Layout.Handler(), Known: a.host.Layout.Known(),
-		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units(), c.Postgres.Unit},
+		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units(), c.Postgres.Unit, c.Services.Leader},
 		Peers: a.peers, MinorityPeers: minorityPeers{a.peers}, Journal: a.journal,
 		Verdict: a.host.Verdict, Services: a.host.Services,
 		Storage: func() cluster.StorageReport { return a.current.Load().Storage() },
@@ -356,6 +358,7 @@ func wrapSessionGone(err error) error {
 type units struct {
 	node.Units
 	postgres string
+	leader   []string
 }
 
 func (u units) Start(ctx context.Context, unit string) error {
@@ -369,6 +372,9 @@ func (u units) Stop(ctx context.Context, unit string) error {
 	if unit == u.postgres {
 		return u.StopNow(ctx, unit)
 	}
+	if slices.Contains(u.leader, unit) {
+		return services.StopAndKill(ctx, u.Units, unit)
+	}
 	return u.Units.Stop(ctx, unit)
 }
 
@@ -378,7 +384,9 @@ func (u units) Kill(ctx context.Context, unit string) error {
 
 func (u units) Observe(ctx context.Context, unit string) (handlerrunner.UnitState, error) {
 	s, err := u.State(ctx, unit)
-	return handlerrunner.UnitState{Running: s.Active, Busy: s.Busy(), Dead: s.Dead()}, err
+	// The driver repeats a stop that has timed out until the unit is dead, so leftovers get killed.
+	dead := s.Dead() && (!s.Leftovers || !slices.Contains(u.leader, unit))
+	return handlerrunner.UnitState{Running: s.Active, Busy: s.Busy(), Dead: dead}, err
 }
 
 func (u units) Dependencies(ctx context.Context, unit string) (after, parts []string, err error) {
