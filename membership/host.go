@@ -78,7 +78,7 @@ func CheckUnits(ctx context.Context, h *node.Host) error {
 		if err != nil && !errors.Is(err, services.ErrUnknownUnit) { // it may be installed later
 			return err
 		}
-		problems = append(problems, checkName(unit, d), checkTrigger(unit, d, listed), checkWants(unit, d, listed))
+		problems = append(problems, checkName(unit, d), checkTrigger(unit, d, listed, h.Config.Postgres.Unit), checkWants(unit, d, listed))
 		if d.Enabled {
 			enabled = append(enabled, unit)
 		}
@@ -98,8 +98,9 @@ func checkName(unit string, d services.Definition) error {
 	return fmt.Errorf("understudy can neither start nor stop %s, because that is an alias; write %s in understudy.yaml", unit, d.Name)
 }
 
-// checkTrigger refuses a timer, socket or path under leader whose work could run on two nodes.
-func checkTrigger(unit string, d services.Definition, listed config.Services) error {
+// checkTrigger refuses a timer, socket, path or target under leader whose work could run on two
+// nodes. PostgreSQL and the listed units may outlive it.
+func checkTrigger(unit string, d services.Definition, listed config.Services, postgres string) error {
 	if !slices.Contains(listed.Leader, unit) {
 		return nil
 	}
@@ -107,9 +108,10 @@ func checkTrigger(unit string, d services.Definition, listed config.Services) er
 	if d.Persistent {
 		problems = append(problems, fmt.Errorf("each new active node would repeat the last run of %s, because each host keeps its own record of runs; remove Persistent= from it, or replace it with an entry under jobs: in understudy.yaml", unit))
 	}
+	managed := append([]string{postgres, "postgresql.service"}, listed.Units()...)
 	for _, started := range d.Leaves {
-		if !slices.ContainsFunc(listed.Units(), func(u string) bool { return cluster.UnitName(u) == started }) {
-			problems = append(problems, fmt.Errorf("%[1]s would keep running on a former active node, because the stop of %[2]s does not stop it; add PartOf=%[2]s to its [Unit] section", started, unit))
+		if !slices.ContainsFunc(managed, func(u string) bool { return cluster.UnitName(u) == started }) {
+			problems = append(problems, fmt.Errorf("%[1]s would keep running on a former active node, because the stop of %[2]s does not stop it; add PartOf=%[2]s to its [Unit] section, or list it under services: in understudy.yaml", started, unit))
 		}
 	}
 	return errors.Join(problems...)

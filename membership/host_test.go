@@ -61,7 +61,7 @@ func TestAnAliasIsRefused(t *testing.T) {
 }
 
 func TestCheckTrigger(t *testing.T) {
-	listed := config.Services{Always: []string{"clean.timer"}, Leader: []string{"bill.timer", "mail.socket", "mail"}}
+	listed := config.Services{Always: []string{"clean.timer"}, Leader: []string{"bill.timer", "mail.socket", "mail", "app.target"}}
 	for _, c := range []struct {
 		unit   string
 		is     services.Definition
@@ -70,10 +70,12 @@ func TestCheckTrigger(t *testing.T) {
 		{"bill.timer", services.Definition{}, ""},
 		{"bill.timer", services.Definition{Persistent: true}, "remove Persistent="},
 		{"bill.timer", services.Definition{Leaves: []string{"bill.service"}}, "add PartOf=bill.timer"},
+		{"app.target", services.Definition{Leaves: []string{"queue@1.service"}}, "add PartOf=app.target"},
+		{"app.target", services.Definition{Leaves: []string{"postgresql.service", "postgresql@15-main.service", "clean.timer"}}, ""},
 		{"mail.socket", services.Definition{Leaves: []string{"mail.service"}}, ""},
 		{"clean.timer", services.Definition{Leaves: []string{"clean.service"}, Persistent: true}, ""},
 	} {
-		err := checkTrigger(c.unit, c.is, listed)
+		err := checkTrigger(c.unit, c.is, listed, "postgresql@15-main")
 		if (err != nil) != (c.advice != "") || err != nil && !strings.Contains(err.Error(), c.advice) {
 			t.Errorf("%+v: got %v", c, err)
 		}

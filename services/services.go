@@ -62,7 +62,8 @@ type Definition struct {
 	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it
 	Wants []string `json:"wants,omitempty"` // the units that its start starts too
 
-	// Leaves has the units that this timer, socket or path starts, and that its stop leaves running.
+	// Leaves has the units that this timer, socket, path or target starts, and that its stop leaves
+	// running. Those of a target lack what it only waits for, such as mounts and other targets.
 	Leaves     []string `json:"leaves,omitempty"`
 	Persistent bool     `json:"persistent,omitempty"` // a timer that makes up for missed runs
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path"
 	"slices"
 	"strings"
 	"sync"
@@ -368,14 +369,19 @@ func definitionOf(properties map[string]any) Definition {
 	d.Persistent, _ = properties["Persistent"].(bool)
 	triggers, _ := properties["Triggers"].([]string)
 	d.Leaves = slices.Clone(triggers)
+	if path.Ext(d.Name) == ".target" {
+		d.Leaves = slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(d.Wants))), func(unit string) bool {
+			return !slices.Contains([]string{".service", ".socket", ".timer", ".path"}, path.Ext(unit))
+		})
+	}
 	for _, dependency := range []string{"ConsistsOf", "RequiredBy", "BoundBy", "PropagatesStopTo"} {
 		stops, _ := properties[dependency].([]string)
 		d.Leaves = slices.DeleteFunc(d.Leaves, func(unit string) bool { return slices.Contains(stops, unit) })
 	}
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
-		path, _ := starts[0][0].(string)
+		program, _ := starts[0][0].(string)
 		if argv, _ := starts[0][1].([]string); len(argv) > 0 {
-			d.Command = append([]string{path}, argv[1:]...)
+			d.Command = append([]string{program}, argv[1:]...)
 		}
 	}
 	return d

@@ -107,6 +107,19 @@ func TestDefinitionOf(t *testing.T) {
 	}
 }
 
+func TestATargetLeavesTheUnitsThatAreNotPartOfIt(t *testing.T) {
+	for name, want := range map[string][]string{"app.target": {"b.service", "c.timer"}, "app.service": nil} {
+		d := definitionOf(map[string]any{
+			"Id": name, "ConsistsOf": []string{"a.service"},
+			"Wants":    []string{"c.timer", "a.service", "b.service", "network-online.target"},
+			"Requires": []string{"b.service", "srv.mount"},
+		})
+		if !slices.Equal(d.Leaves, want) {
+			t.Errorf("%s: got %q, want %q", name, d.Leaves, want)
+		}
+	}
+}
+
 func TestWaitsForLaterUnits(t *testing.T) {
 	job := func(unit, kind, status string) dbus.JobStatus {
 		return dbus.JobStatus{Unit: unit, JobType: kind, Status: status}
