@@ -78,6 +78,9 @@ const (
 	SubFailed      = "failed"
 )
 
+// ShutdownTarget is the unit that has a queued job while the host shuts down.
+const ShutdownTarget = "shutdown.target"
+
 // ErrUnknownUnit means that systemd or the node's init does not know a unit.
 var ErrUnknownUnit = errors.New("no such unit")
 

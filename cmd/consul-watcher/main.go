@@ -79,10 +79,28 @@ func watch(ctx context.Context, root string) error {
 // grace is how long handler-runner has to react to its expired lease by itself.
 const grace = 150 * time.Millisecond
 
-// guard watches the dead man's switch until ctx ends. It needs no file outside the run directory.
-func guard(ctx context.Context, l config.Layout, log *slog.Logger) {
+// guard watches the dead man's switch until signaled ends, and then for as long as linger waits. It
+// needs no file outside the run directory.
+func guard(signaled context.Context, l config.Layout, log *slog.Logger) {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(signaled))
+	defer cancel()
+	watching, stopWatching := context.WithCancel(ctx)
+	s := deadman.Switch(l.Lease())
+	go func() {
+		defer stopWatching()
+		<-signaled.Done()
+		if f, err := statefile.Read[node.Fence](l.Fence()); err == nil { // or nothing can be fenced
+			linger(ctx, s, f.Units(l))
+		}
+	}()
+	var stopping sync.WaitGroup
+	defer func() {
+		services.DelayStop(fenceTimeout + time.Second)
+		defer time.AfterFunc(fenceTimeout, cancel).Stop()
+		stopping.Wait()
+	}()
 	var units node.Units // the switch retries, and each client keeps its connections
-	deadman.Switch(l.Lease()).Watch(ctx, grace, func(ctx context.Context) error {
+	s.Watch(watching, grace, func(context.Context) error {
 		f, err := statefile.Read[node.Fence](l.Fence())
 		if err != nil {
 			log.Error("node not fenced: its units are unknown; stop PostgreSQL and the leader units by hand", "error", err)
@@ -91,7 +109,7 @@ func guard(ctx context.Context, l config.Layout, log *slog.Logger) {
 		if units == nil {
 			units = f.Units(l)
 		}
-		return fence(ctx, f, units, helper.NewClient(l.Helper()), log)
+		return fence(ctx, f, units, helper.NewClient(l.Helper()), &stopping, log)
 	})
 }
 
@@ -111,7 +129,7 @@ type server interface {
 //
 // If systemd or polkit hangs or refuses, postgres-helper kills the server. The fence still needs
 // systemd to succeed, so that the switch retries until the leader's units can stop.
-func fence(ctx context.Context, f node.Fence, units node.Units, pg server, log *slog.Logger) error {
+func fence(ctx context.Context, f node.Fence, units node.Units, pg server, stopping *sync.WaitGroup, log *slog.Logger) error {
 	if f.Postgres == "" {
 		return nil
 	}
@@ -133,9 +151,9 @@ func fence(ctx context.Context, f node.Fence, units node.Units, pg server, log *
 		return err
 	}
 	for _, unit := range f.Leader {
-		go func() { // the switch must not wait for a slow unit
+		stopping.Go(func() { // the switch must not wait for a slow unit
 			log.Warn("leader unit stopped", "unit", unit, "error", services.StopAndKill(ctx, units, unit))
-		}()
+		})
 	}
 	return nil
 }

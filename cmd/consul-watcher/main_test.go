@@ -55,7 +55,7 @@ func (u *recordedUnits) StopServer(context.Context, time.Duration) (int, error) 
 func TestFenceDoesNotWaitForTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log, units := slog.New(hungLog{until: t.Context().Done()}), &recordedUnits{}
-		go fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer", "worker"}}, units, units, log)
+		go fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer", "worker"}}, units, units, new(sync.WaitGroup), log)
 		synctest.Wait()
 		slices.Sort(units.calls)
 		if want := []string{"kill postgresql", "kill worker", "stop mailer", "stop worker"}; !slices.Equal(units.calls, want) {
@@ -80,7 +80,7 @@ func TestFenceWithoutSystemd(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			pg, done := &recordedUnits{}, make(chan error)
 			go func() {
-				done <- fence(t.Context(), node.Fence{Postgres: "postgresql"}, refusingUnits{after: after}, pg, slog.New(slog.DiscardHandler))
+				done <- fence(t.Context(), node.Fence{Postgres: "postgresql"}, refusingUnits{after: after}, pg, new(sync.WaitGroup), slog.New(slog.DiscardHandler))
 			}()
 			time.Sleep(100 * time.Millisecond)
 			pg.mu.Lock()

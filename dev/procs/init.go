@@ -170,6 +170,9 @@ func (n *node) states() (services.Response, <-chan struct{}) {
 	for _, u := range units {
 		states[u.name] = u.state
 	}
+	if n.closing {
+		states[services.ShutdownTarget] = services.State{Active: cluster.No, Sub: services.SubDead, Queued: true}
+	}
 	return services.Response{States: states}, n.changed
 }
 

@@ -60,7 +60,7 @@ func (s Switch) Release() error {
 func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context.Context) error) {
 	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; {
 		pause = pollInterval
-		until, held, err := s.read()
+		until, held, err := s.Deadline()
 		now, clockErr := sinceBoot()
 		if err != nil || clockErr != nil || !held {
 			continue
@@ -76,7 +76,8 @@ func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context
 	}
 }
 
-func (s Switch) read() (until time.Duration, held bool, err error) {
+// Deadline returns the deadline as the time since boot, and whether the switch is armed.
+func (s Switch) Deadline() (until time.Duration, held bool, err error) {
 	text, err := os.ReadFile(string(s))
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, false, nil

@@ -8,7 +8,11 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/services"
 )
 
 type eventJSON struct {
@@ -66,6 +70,36 @@ func handlerFreezes(t *testing.T, g *testCluster) {
 			}
 			return nil
 		})
+	})
+}
+
+// daemonsStop stops the active node's daemons together. consul-watcher must fence the node before it
+// exits, without postgres-helper.
+func daemonsStop(t *testing.T, g *testCluster) {
+	before := g.waitHealthy(t, "node1", 3)
+	n := g.node(t, before.Active)
+	init := services.NewExec(config.Paths(n.Root).InitSocket())
+	daemons := []string{"understudy-handler-runner", "understudy-consul-watcher", "understudy-postgres-helper"}
+	g.underWrites(t, func() {
+		var stopping errgroup.Group
+		for _, unit := range daemons {
+			stopping.Go(func() error { return init.Stop(limited(t), unit) })
+		}
+		if err := stopping.Wait(); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the former active node is fenced", func() error {
+			if alive(n.Pids["notes-worker"]) || alive(n.Pids["postgres"]) {
+				return errors.New("its worker or its primary runs")
+			}
+			return nil
+		})
+		g.waitFailover(t, before)
+		for _, unit := range slices.Backward(daemons) {
+			if err := init.Start(limited(t), unit); err != nil {
+				t.Fatal(err)
+			}
+		}
 	})
 }
 

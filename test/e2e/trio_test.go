@@ -58,6 +58,7 @@ func TestTrio(t *testing.T) {
 		{"the active node dies", nodeDies},
 		{"handler-runner is restarted", handlerRestarts},
 		{"handler-runner freezes", handlerFreezes},
+		{"the daemons are stopped", daemonsStop},
 		{"a restart with a typo", restartWithTypo},
 		{"the active node is shut down", shutDown},
 		{"the cluster is paused", pauseAndResume},
