@@ -165,6 +165,8 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	}
 	fmt.Fprintf(w, "This restores the state of %s (%s).\n\n", clock(p.At), p.At.Format("MST"))
 	switch {
+	case !inCluster && !p.Before.Unarchived && p.At.After(p.Before.At) && !p.LastArchived.IsZero() && p.LastArchived.Before(p.At):
+		fmt.Fprintf(w, "Lost:      any commit since %s, when WAL was last archived\n", clock(p.LastArchived))
 	case !p.Before.Unarchived || inCluster: // a cluster archives the rest, or refuses
 		fmt.Fprintf(w, "Lost:      every commit of the last %s, and until the application has stopped\n", time.Since(p.At).Round(time.Second))
 	case !p.LastArchived.IsZero() && p.LastArchived.Before(p.Before.At):

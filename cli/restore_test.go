@@ -26,6 +26,8 @@ func TestPlanSaysThatTheArchiveLacksCommits(t *testing.T) {
 			[]string{"NOT a consistent point", alternative}, []string{"Nearest", "of the last"}},
 		"between": {at.Add(-time.Minute), reached, beyond, reached,
 			[]string{"Nearest consistent point: " + clock(reached.At) + "\n"}, []string{"NOT"}},
+		"now": {time.Now(), reached, backups.FileBackup{}, reached,
+			[]string{"any commit since " + clock(archived)}, []string{"of the last"}},
 		"no alternative": {at, beyond, beyond, backups.FileBackup{}, []string{"NOT a consistent point"}, []string{"--at"}},
 	} {
 		p := restore.Plan{LastArchived: archived}
