@@ -39,7 +39,7 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 	}
 	release := HoldFiles(ctx, r.reg, t.progress)
 	defer release()
-	p, err := repo.Find(ctx, t.claim.Began, r.reg)
+	p, err := repo.findKept(ctx, t.claim.Began, r.reg)
 	if err != nil {
 		return "", err
 	}

@@ -20,7 +20,7 @@ func TestFindSkipsTheFilesOfADiscardedDatabase(t *testing.T) {
 	}
 	n.repo.saveDatabase(t)
 	backUpFiles()
-	archiveHeal := n.forkHere(t, 4, "")
+	archiveHeal := n.forkHere(t, 32, "")
 	must(t, n.createTable(ctx, "postgres"))
 	backUpFiles()
 	archiveHeal()

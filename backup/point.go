@@ -28,6 +28,9 @@ type Point struct {
 	Former        backups.FileBackup // the last one before Restored, even if abandoned; may have no ID
 	Consistent    backups.FileBackup // the last one up to At that the archive reaches; may have no ID
 
+	// Discarded has the timelines that promotions near At or after it have discarded.
+	Discarded []backups.Discarded
+
 	repo    *Repository
 	history string      // the text of the branch's history file
 	gap     backups.Gap // the first one after Base, as Find saw it; may be zero
@@ -39,7 +42,17 @@ const defaultSegmentSize = 16 << 20
 // Find returns the point at a time. The zero time means the newest backup of files, even if the
 // archive does not reach it: an older one would drop files and archived commits. Find passes over
 // the timelines that the cluster of reg has not opened. Without a cluster, reg is nil.
-func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Client) (p Point, err error) {
+func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Client) (Point, error) {
+	return r.find(ctx, at, reg, true)
+}
+
+// findKept is like Find, but never follows a timeline that a promotion has discarded. It is for
+// those who need the present database, whatever the repository's clock says.
+func (r *Repository) findKept(ctx context.Context, at time.Time, reg *registry.Client) (Point, error) {
+	return r.find(ctx, at, reg, false)
+}
+
+func (r *Repository) find(ctx context.Context, at time.Time, reg *registry.Client, withDiscarded bool) (p Point, err error) {
 	if p.Contents, err = r.List(ctx); err != nil {
 		return p, err
 	}
@@ -67,6 +80,11 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 			break
 		}
 	}
+	if withDiscarded {
+		if err := p.followDiscarded(ctx, r, at, archive); err != nil {
+			return p, err
+		}
+	}
 	p.Former, _ = backups.Around(p.Files, p.Restored)
 	if p.Files = backups.WithoutAbandoned(p.Files, p.Branch); isLatest {
 		_, at = p.owner()
@@ -83,6 +101,31 @@ func (r *Repository) Find(ctx context.Context, at time.Time, reg *registry.Clien
 	}
 	return p, err
 }
+
+// followDiscarded changes to the branch that was in use at a time, if a promotion has discarded it.
+func (p *Point) followDiscarded(ctx context.Context, r *Repository, at time.Time, archive []backups.Segment) error {
+	spans, err := r.Database.Spans(ctx, p.Database)
+	if err != nil || len(p.Database.Backups) == 0 {
+		return err
+	}
+	// Earlier backups of files may belong to another database.
+	files := slices.DeleteFunc(slices.Clone(p.Files), func(f backups.FileBackup) bool { return f.At.Before(p.Database.Backups[0].Ended) })
+	for {
+		d := backups.FindDiscarded(p.Branch, at, archive, spans, files)
+		if d.Timeline != 0 {
+			p.Discarded = append(p.Discarded, d)
+		}
+		if !d.Followed {
+			return nil
+		}
+		if p.Branch, p.history, err = r.Database.Branch(ctx, p.Database, d.Timeline); err != nil {
+			return err
+		}
+	}
+}
+
+// IsDiscarded reports whether a promotion has discarded the end of the point's branch.
+func (p Point) IsDiscarded() bool { return len(p.Discarded) > 0 && p.Discarded[0].Followed }
 
 func (p Point) gapIn(archive []backups.Segment) (backups.Gap, bool) {
 	return p.Branch.GapAfter(p.Base, p.Database.Backups, backups.WithoutFuture(p.Files, time.Now()), archive)
@@ -235,7 +278,7 @@ func (p Point) restoreBeforeDrop(ctx context.Context, pg *pgrepl.Server, dir str
 
 // RestoreStandby creates in dir a standby that has all but the end of the archive.
 func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir string, progress func(string)) error {
-	p, err := r.Find(ctx, time.Now(), nil)
+	p, err := r.findKept(ctx, time.Now(), nil)
 	if err != nil {
 		return err
 	}

@@ -242,11 +242,11 @@ func TestRestoreRefusesAGapAtAFork(t *testing.T) {
 	segment, err := os.ReadFile(n.repo.firstSegment(t))
 	must(t, err)
 	n.archiveFiles(t, map[string][]byte{
-		"00000004.history": fmt.Appendf(history, "2\t%s\tended\n", fork),
-		backups.Branch{Timeline: 4}.SegmentAt(fork+20*16<<20, 16<<20).Name(): segment,
+		"00000020.history": fmt.Appendf(history, "2\t%s\tended\n", fork),
+		backups.Branch{Timeline: 32}.SegmentAt(fork+20*16<<20, 16<<20).Name(): segment,
 	})
 
-	if rows, err := n.restoreRows(t, inGap); err == nil || !strings.Contains(err.Error(), "lacks WAL segment 00000004") {
+	if rows, err := n.restoreRows(t, inGap); err == nil || !strings.Contains(err.Error(), "lacks WAL segment 00000020") {
 		t.Errorf("in the gap: got %q (%v), want a refusal", rows, err)
 	}
 	if rows, err := n.restoreRows(t, beforeFork); rows != "first" {

@@ -213,7 +213,7 @@ func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier 
 	if err := errors.Join(r.verifyDatabase(ctx, reg), r.verifyFiles(ctx, reg)); err != nil {
 		return nil, err
 	}
-	p, err := r.Find(ctx, time.Now(), reg)
+	p, err := r.findKept(ctx, time.Now(), reg)
 	if err != nil {
 		return nil, err
 	}

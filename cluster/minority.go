@@ -78,6 +78,11 @@ func (v View) TimelinesToSkip(node string, current, used wal.Timeline) int {
 	return int(next - current - 1)
 }
 
+// IsMinorityTimeline reports whether TimelinesToSkip leads from a parent to a timeline like this.
+func IsMinorityTimeline(tl, parent wal.Timeline) bool {
+	return tl%TimelineGap == 0 && tl > parent+TimelineGap
+}
+
 // ServedBy returns the node that served the partition, or "" if s is nil.
 func (s *Partition) ServedBy() string {
 	if s == nil {

@@ -24,7 +24,7 @@ func checkSkips(t *testing.T, v View, of map[wal.Timeline]string) {
 		made := wal.Timeline(0)
 		for on := range wal.Timeline(200) {
 			next := on + wal.Timeline(v.TimelinesToSkip(node, on, 0)) + 1
-			if by := of[next]; next <= on+TimelineGap || by != "" && by != node {
+			if by := of[next]; next <= on+TimelineGap || !IsMinorityTimeline(next, on) || by != "" && by != node {
 				t.Fatalf("%s makes timeline %d from %d, as %q does", node, next, on, by)
 			}
 			of[next] = node

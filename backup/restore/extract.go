@@ -58,6 +58,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 		return got, err
 	}
 	from.warnOfRestore()
+	from.warnOfDiscarded()
 	if err := os.Mkdir(e.Dir, 0o711); err != nil {
 		return got, fmt.Errorf("%w; name a directory that does not exist yet", err)
 	}

@@ -128,6 +128,7 @@ func (j *job) prepareDatabase(ctx context.Context) error {
 		return err
 	}
 	if p, ok := from.(*past); ok {
+		p.warnOfDiscarded() // the archive may have got a new timeline since the plan
 		highest := p.point.Highest
 		if j.Registry != nil {
 			view, err := j.view(ctx)
@@ -234,7 +235,7 @@ type Plan struct {
 	InDoubt []cluster.FilePath
 
 	// LastArchived is when the archive got its last segment, by the repository's clock. It is set
-	// only if Before is Unarchived, and may be zero then too.
+	// only without a cluster, and may be zero then too.
 	LastArchived time.Time
 }
 
@@ -266,11 +267,12 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 		return Plan{}, err
 	}
 	from.warnOfRestore()
+	from.warnOfDiscarded()
 	from.warnOfHeld(ctx)
 	from.warnOfRoots(wanted)
 	changes, err := h.changes(wanted, from.ignored(), from.spareUntil())
 	plan := Plan{Point: from.point, Changes: changes, InDoubt: from.listedInDoubt(changes)}
-	if err != nil || !plan.Before.Unarchived {
+	if err != nil || h.Registry != nil {
 		return plan, err
 	}
 	spans, err := from.repo.Database.Spans(ctx, plan.Database)

@@ -86,6 +86,15 @@ func (p *past) warnOfRestore() {
 		"To undo that restore, use the command that it has printed, or a time before it began")
 }
 
+// warnOfDiscarded says which history the restore follows, if there are two.
+func (p *past) warnOfDiscarded() {
+	for _, d := range p.point.Discarded {
+		if warning := d.Warning(p.point.At); warning != "" {
+			p.Show.Note("warning: " + warning)
+		}
+	}
+}
+
 // warnOfHeld warns of a held removal. The standbys still have those files, but not as versions, so
 // only their next backup brings them into a restore.
 func (p *past) warnOfHeld(ctx context.Context) {
@@ -118,7 +127,7 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 		return err
 	}
 	scratch.Close()
-	if p.Registry == nil || !got.OutOfWAL {
+	if p.Registry == nil || !got.OutOfWAL || p.point.IsDiscarded() { // no more of that WAL will come
 		return nil
 	}
 	return p.checkArchived(ctx, got.LastCommit)
