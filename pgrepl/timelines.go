@@ -42,6 +42,9 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 		return nil
 	}
 	defer wrap(&err, "skip %d timelines", n)
+	if err := r.UnblockReplay(ctx, true); err != nil { // finishReplay leaves a pause at the end of WAL
+		return err
+	}
 	if err := r.finishReplay(ctx); err != nil {
 		return err
 	}

@@ -123,6 +123,18 @@ func TestSkipTimelinesEndsAPauseOfReplay(t *testing.T) {
 	}
 }
 
+func TestSkipTimelinesEndsAPauseAtTheEndOfWAL(t *testing.T) {
+	t.Parallel()
+	a, b := newPair(t, "127.10.9.173", "127.10.9.174")
+	a.Kill(t)
+	at, err := b.Replication.Detach(ctxOf(t))
+	must(t, err)
+	waitFor(t, "b has replayed all WAL", func() bool { return b.Monitor.Observe(t.Context()).Replayed >= at.LSN })
+	b.sql(t, "select pg_wal_replay_pause()")
+	waitFor(t, "replay pauses", func() bool { return b.query(t, "select pg_get_wal_replay_pause_state()") == "paused" })
+	b.promoteSkipping(t, 2, "node-a")
+}
+
 // PostgreSQL may make the last skipped timeline an ancestor of the new one. A node with less WAL on
 // a lower timeline of its own stays there. On that same number it would stream past the fork.
 func TestForkBelowSkipped(t *testing.T) {
