@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"syscall"
@@ -24,6 +25,16 @@ func TestVotersHint(t *testing.T) {
 		err := withVotersHint(registry.ErrUnavailable, cluster.VerdictReport{Verdict: verdict, Reached: []string{"a", "b"}})
 		if !errors.Is(err, registry.ErrUnavailable) || strings.Contains(err.Error(), "Consul's data was deleted") != want {
 			t.Errorf("%s: %v", verdict, err)
+		}
+	}
+}
+
+func TestVotersHintNamesAnUnusableLeader(t *testing.T) {
+	v := cluster.VerdictReport{Verdict: cluster.Majority, Reached: []string{"a", "b"}, UnusableLeader: "c"}
+	for _, cause := range []error{registry.ErrUnavailable, context.DeadlineExceeded} {
+		err := withVotersHint(cause, v)
+		if !errors.Is(err, cause) || !strings.Contains(err.Error(), "'systemctl stop understudy-consul' on c;") || strings.Contains(err.Error(), "deleted") {
+			t.Error(err)
 		}
 	}
 }

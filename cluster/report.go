@@ -28,6 +28,9 @@ type VerdictReport struct {
 	Reached []string  `json:"reached"` // voters that answered directly, sorted, this node included
 	Missing []string  `json:"missing"` // voters that did not
 	At      time.Time `json:"at"`
+
+	// UnusableLeader names Consul's leader if this voter hears it, but has long got no answer from it.
+	UnusableLeader string `json:"unusable_leader,omitempty"`
 }
 
 // Mode describes whether a node accepts writes, and whether they are safe.

@@ -101,6 +101,35 @@ func (c *Raft) LeaderHeard(ctx context.Context) (at time.Time, known bool, err e
 	return time.Now().Add(-meta.LastContact), meta.KnownLeader, nil
 }
 
+// SilentLeader reads through Consul's leader. It returns that leader's IP address if no answer comes
+// within limit, although the local server follows the leader before and after. Otherwise it returns
+// "".
+func (c *Raft) SilentLeader(ctx context.Context, limit time.Duration) (address string) {
+	before := c.leaderAddress(ctx)
+	if before == "" {
+		return ""
+	}
+	read, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	_, _, err := c.api.KV().Get(keyCluster, consistent(read))
+	if err == nil || errors.Is(failed("read", err), ErrRefused) || c.leaderAddress(ctx) != before {
+		return ""
+	}
+	return before
+}
+
+// leaderAddress returns the IP address of the leader that the local server follows, or "".
+func (c *Raft) leaderAddress(ctx context.Context) string {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	leader, _ := c.api.Status().LeaderWithQueryOptions(reading(ctx)) // empty after an error
+	at, err := netip.ParseAddrPort(leader)
+	if err != nil {
+		return ""
+	}
+	return at.Addr().String()
+}
+
 // Servers returns the Raft configuration from Consul's leader.
 func (c *Raft) Servers(ctx context.Context) ([]Server, error) {
 	ctx, cancel := c.withTimeout(ctx)

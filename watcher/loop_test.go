@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
@@ -25,6 +26,7 @@ type network struct {
 	hang      map[string]bool
 	pass      map[string]bool // one probe of a node that hangs is let through
 	leader    string          // of Raft; empty: none
+	silent    string          // answers no read while it is the leader
 	agent     error
 	heard     time.Time // when the leader last reached the agent's server; zero: just now
 	outside   cluster.Tri
@@ -62,6 +64,17 @@ func (n *network) LeaderHeard(context.Context) (time.Time, bool, error) {
 		return time.Now(), known, n.agent
 	}
 	return n.heard, known, n.agent
+}
+
+func (n *network) SilentLeader(ctx context.Context, limit time.Duration) (address string) {
+	silent := func() (is bool) {
+		n.change(func() { is, address = n.leader != "" && n.leader == n.silent, trio().Nodes[n.leader].Address })
+		return is
+	}
+	if silent() && wait.Sleep(ctx, limit) == nil && silent() {
+		return address
+	}
+	return ""
 }
 
 func (n *network) Transfer(_ context.Context, to string) error {

@@ -35,6 +35,9 @@ type Raft interface {
 	LeaderHeard(ctx context.Context) (at time.Time, known bool, err error)
 	// Leader returns the node that runs Consul's leader. ok is false if there is none.
 	Leader(ctx context.Context) (node string, ok bool, err error)
+	// SilentLeader returns the leader's IP address if the local server follows that leader, but a read
+	// through it gets no answer within limit. Otherwise it returns "".
+	SilentLeader(ctx context.Context, limit time.Duration) (address string)
 	// Transfer moves the leadership to the server on toNode.
 	Transfer(ctx context.Context, toNode string) error
 }
@@ -121,6 +124,7 @@ type watcher struct {
 	verdict  connectivity.Judgement
 	bootedAt time.Time // see connectivity.Observation
 	moves    moves
+	failing  failing
 
 	fewerSince map[string]time.Time // the peers that reach fewer voters than this manager
 }
@@ -156,6 +160,7 @@ func Run(ctx context.Context, o Options) error {
 	all.Go(func() { w.watch(ctx) })
 	all.Go(func() { w.probe(ctx) })
 	all.Go(func() { w.gossip(ctx) })
+	all.Go(func() { w.tryLeader(ctx) })
 	w.judge(ctx)
 	all.Wait()
 	w.busy.Wait()
@@ -254,7 +259,9 @@ func (w *watcher) judge(ctx context.Context) {
 				"reached", j.Reached, "missing", j.Missing)
 		}
 		if !j.Same(before) || now.Sub(written) >= writeEvery {
-			err := statefile.WriteMode(w.Verdict, j.Report(now), 0o644)
+			report := j.Report(now)
+			report.UnusableLeader = w.unusableLeader()
+			err := statefile.WriteMode(w.Verdict, report, 0o644)
 			if err == nil {
 				written = now
 			} else if !failing {

@@ -1,0 +1,74 @@
+package watcher
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
+)
+
+// Times before check_ttl_multiplier.
+const (
+	tryEvery   = time.Second
+	tryTimeout = 3 * time.Second // for one read through Consul's leader
+	// unusableAfter is how long all reads through the same leader must fail.
+	unusableAfter = 10 * time.Second
+)
+
+// failing records the reads through Consul's leader that have failed in a row.
+type failing struct {
+	leader      string // empty: the last read did not fail, or there is no leader
+	first, last time.Time
+}
+
+// next records a read. leader names the voter that did not answer it, or is empty.
+func (f failing) next(now time.Time, leader string) failing {
+	if leader != f.leader {
+		f.first = now
+	}
+	return failing{leader: leader, first: f.first, last: now}
+}
+
+// unusable returns the leader if the reads have failed for long enough, or else "".
+func (f failing) unusable(o cluster.Options) string {
+	if f.last.Sub(f.first) < o.Stretch(unusableAfter) {
+		return ""
+	}
+	return f.leader
+}
+
+// tryLeader finds out whether this voter can use Consul's leader. Raft's heartbeats do not prove
+// that: they are small, and travel on connections that the leader opens. So they pass an inbound
+// firewall, and a link that loses large packets.
+func (w *watcher) tryLeader(ctx context.Context) {
+	for wait.Sleep(ctx, jitter(w.stretch(tryEvery))) == nil {
+		w.mu.Lock()
+		m := w.members
+		w.mu.Unlock()
+		if !slices.ContainsFunc(m.Voters, func(n cluster.Node) bool { return n.Name == w.Node }) {
+			continue
+		}
+		address, leader := w.Raft.SilentLeader(ctx, m.Options.Stretch(tryTimeout)), ""
+		for _, n := range m.Voters {
+			if n.Address == address && n.Name != w.Node {
+				leader = n.Name
+			}
+		}
+		w.noteRead(time.Now(), leader)
+	}
+}
+
+// noteRead records a read through Consul's leader; see failing.next.
+func (w *watcher) noteRead(now time.Time, leader string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.failing = w.failing.next(now, leader)
+}
+
+func (w *watcher) unusableLeader() string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.failing.unusable(w.members.Options)
+}
