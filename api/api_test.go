@@ -118,8 +118,9 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
 		Drill: func(_ context.Context, open bool) error { node.drilled = append(node.drilled, open); return node.err },
 		View:  s.currentView, NewerConfig: newerConfig,
-		Jobs:  http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "null") }),
-		Files: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.files.ServeHTTP(w, r) }),
+		Verdict: func() cluster.VerdictReport { return cluster.VerdictReport{UnusableLeader: "n2"} },
+		Jobs:    http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "null") }),
+		Files:   http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.files.ServeHTTP(w, r) }),
 	}))
 	s.server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	s.server.Listener = tls.NewListener(s.server.Listener, conf) // StartTLS has a certificate of its own
@@ -156,6 +157,9 @@ func TestMembersAreServed(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	c := api.NewClient(s.as(t, "n2"))
 	check(t, c.Ping(t.Context(), s.self))
+	if _, unusable, err := c.Probe(t.Context(), s.self); unusable != "n2" || err != nil {
+		t.Errorf("probe: unusable leader %q, %v", unusable, err)
+	}
 	r, err := c.Report(t.Context(), s.self)
 	if err != nil || r.Node != "n1" || r.Epoch != 7 || !r.Open || r.State != cluster.Active || r.LagBytes != nil {
 		t.Errorf("report %+v, %v", r, err)

@@ -88,11 +88,12 @@ func (c *Client) Ping(ctx context.Context, n cluster.Node) error {
 	return c.call(ctx, http.MethodGet, n, "ping", nil, nil)
 }
 
-// Probe is like Ping, and returns the voters that the node reaches, or nil if it does not know.
-func (c *Client) Probe(ctx context.Context, n cluster.Node) (reached []string, err error) {
+// Probe is like Ping, and returns the voters that the node reaches, or nil if it does not know. It
+// also returns Consul's leader if the node cannot use it.
+func (c *Client) Probe(ctx context.Context, n cluster.Node) (reached []string, unusableLeader string, err error) {
 	var r PingReply
 	err = c.call(ctx, http.MethodGet, n, "ping", nil, &r)
-	return r.Reached, err
+	return r.Reached, r.UnusableLeader, err
 }
 
 // Report returns the node's report of its own state.

@@ -89,7 +89,8 @@ func Handler(b Backend) http.Handler {
 	mux.Handle("GET /api/v1/ping", b.members(func(w http.ResponseWriter, r *http.Request) {
 		var out PingReply
 		if b.Verdict != nil {
-			out.Reached = b.Verdict().Reached
+			v := b.Verdict()
+			out = PingReply{Reached: v.Reached, UnusableLeader: v.UnusableLeader}
 		}
 		reply(w, http.StatusOK, out)
 	}))
@@ -164,6 +165,8 @@ func Handler(b Backend) http.Handler {
 // PingReply is the reply to GET /api/v1/ping.
 type PingReply struct {
 	Reached []string `json:"reached,omitempty"` // the voters that answer this node; empty: unknown
+
+	UnusableLeader string `json:"unusable_leader,omitempty"` // see cluster.VerdictReport
 }
 
 // DetachRequest is the body of POST /api/v1/detach; the reply is a

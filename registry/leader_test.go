@@ -1,9 +1,12 @@
 package registry_test
 
 import (
+	"context"
+	"errors"
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -27,4 +30,32 @@ func TestSilentLeader(t *testing.T) {
 	expect("without an answer in time", c, 0, address)
 	s.Kill()
 	expect("without an agent", c, 0, "")
+}
+
+func TestCampaignReplacesALeaderThatIsHeard(t *testing.T) {
+	t.Parallel()
+	const first, second = "127.10.1.212", "127.10.1.213"
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	c := registrytest.Start(t, first).Client()
+	s := registrytest.Join(t, second, first)
+	check(t, registry.Retry(ctx, func() error { return c.Raft.EnsureAutopilot(ctx) }))
+	check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+
+	stranger, err := registry.Open(registry.Config{Address: s.Address, Token: "anonymous"})
+	check(t, err)
+	defer stranger.Close()
+	if err := registry.Retry(ctx, func() error { return stranger.Raft.Campaign(ctx) }); !errors.Is(err, registry.ErrRefused) {
+		t.Errorf("without a token: got %v, want it refused", err)
+	}
+
+	// A server loses the election if its log lacks an entry just then.
+	own := s.Client()
+	check(t, wait.Until(ctx, time.Second, func() (bool, error) {
+		leader, ok, err := own.Raft.Leader(ctx)
+		if err != nil || !ok || leader == s.Config.Name {
+			return err == nil && ok, nil
+		}
+		return false, registry.Retry(ctx, func() error { return own.Raft.Campaign(ctx) })
+	}))
 }

@@ -101,9 +101,9 @@ func (c *Raft) LeaderHeard(ctx context.Context) (at time.Time, known bool, err e
 	return time.Now().Add(-meta.LastContact), meta.KnownLeader, nil
 }
 
-// SilentLeader reads through Consul's leader. It returns that leader's IP address if no answer comes
-// within limit, although the local server follows the leader before and after. Otherwise it returns
-// "".
+// SilentLeader reads through Consul's leader. It returns that leader's IP address if no answer
+// comes within limit, although the local server follows the leader before and after. Otherwise it
+// returns "".
 func (c *Raft) SilentLeader(ctx context.Context, limit time.Duration) (address string) {
 	before := c.leaderAddress(ctx)
 	if before == "" {
@@ -200,6 +200,17 @@ func (c *Raft) transfer(ctx context.Context, toNode string) error {
 	}
 	if !done.Success {
 		return fmt.Errorf("%s: refused", doing)
+	}
+	return nil
+}
+
+// Campaign makes the local server start an election, although it hears a leader. It does not wait
+// for the result. It needs an edit in packaging/build-consul; any other Consul returns an error.
+func (c *Raft) Campaign(ctx context.Context) error {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	if _, err := c.api.Operator().RaftLeaderTransfer("campaign", reading(ctx)); err != nil {
+		return failed("start a Raft election", err)
 	}
 	return nil
 }

@@ -28,12 +28,12 @@ func (c consul) Watch(ctx context.Context, changed func(cluster.View)) error {
 // serfPort stands in for a manager's API. The port is open while the manager's agent runs.
 type serfPort struct{}
 
-func (serfPort) Probe(ctx context.Context, n cluster.Node) ([]string, error) {
+func (serfPort) Probe(ctx context.Context, n cluster.Node) ([]string, string, error) {
 	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(n.Address, "8301"))
 	if err != nil {
-		return nil, err
+		return nil, "", err
 	}
-	return nil, conn.Close()
+	return nil, "", conn.Close()
 }
 
 var (

@@ -23,6 +23,7 @@ type network struct {
 	mu        sync.Mutex
 	peers     map[string]error    // what a probe of a node returns; nil: it answers
 	reaches   map[string][]string // what a node answers
+	cannotUse map[string]string   // likewise
 	hang      map[string]bool
 	pass      map[string]bool // one probe of a node that hangs is let through
 	leader    string          // of Raft; empty: none
@@ -32,22 +33,24 @@ type network struct {
 	outside   cluster.Tri
 	pings     int
 	transfers []string
+	campaigns int
 	lost      []string // members that gossip lists as failed, or not at all
 	joined    []string // addresses
 }
 
 func (n *network) change(f func()) { n.mu.Lock(); defer n.mu.Unlock(); f() }
 
-func (n *network) Probe(ctx context.Context, node cluster.Node) ([]string, error) {
+func (n *network) Probe(ctx context.Context, node cluster.Node) ([]string, string, error) {
 	n.mu.Lock()
 	reached, err, hang := n.reaches[node.Name], n.peers[node.Name], n.hang[node.Name] && !n.pass[node.Name]
 	n.pass[node.Name] = false
+	unusable := n.cannotUse[node.Name]
 	n.mu.Unlock()
 	if hang {
 		<-ctx.Done()
-		return nil, ctx.Err()
+		return nil, "", ctx.Err()
 	}
-	return reached, err
+	return reached, unusable, err
 }
 
 func (n *network) Leader(context.Context) (string, bool, error) {
@@ -82,6 +85,11 @@ func (n *network) Transfer(_ context.Context, to string) error {
 	defer n.mu.Unlock()
 	n.transfers = append(n.transfers, to)
 	n.leader = to
+	return nil
+}
+
+func (n *network) Campaign(context.Context) error {
+	n.change(func() { n.campaigns++ })
 	return nil
 }
 

@@ -104,14 +104,14 @@ func (w *watcher) askRaft(ctx context.Context) {
 }
 
 func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
-	reached, err := w.Prober.Probe(ctx, n)
+	reached, unusable, err := w.Prober.Probe(ctx, n)
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return
 	}
 	w.mu.Lock()
 	before := w.contacts[n.Name]
 	contact := before.Next(time.Now(), resultOf(err))
-	w.contacts[n.Name], w.reaches[n.Name] = contact, reached
+	w.contacts[n.Name], w.reaches[n.Name], w.cannotUse[n.Name] = contact, reached, unusable
 	w.mu.Unlock()
 	if before.Result != contact.Result {
 		w.Logger.Info("voter probed", "peer", n.Name, "address", n.Address, "result", contact.Result.String(), "error", err)

@@ -115,15 +115,14 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		since:    latest(w.raft.from, w.active.from),
 		moves:    w.moves,
 	}
-	isManager := slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool { return n.Name == w.Node && n.Kind == cluster.Manager })
 	fewerSince := map[string]time.Time{}
 	for _, n := range answering {
 		missesVoter, reachesFewer := compareLinks(w.Node, answering, w.reaches[n.Name])
-		if reachesFewer && isManager {
+		if reachesFewer && w.isManager() {
 			fewerSince[n.Name] = cmp.Or(w.fewerSince[n.Name], now)
 		}
 		switch {
-		case missesVoter:
+		case missesVoter, now.Sub(w.unusable[n.Name]) < avoidFor:
 		case n.Kind == cluster.Witness:
 			l.witnesses = append(l.witnesses, n.Name)
 		default:
@@ -139,6 +138,11 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		w.moves = w.moves.next(now, to)
 	}
 	return to
+}
+
+// isManager reports whether this node may move the Raft leader. The caller holds w.mu.
+func (w *watcher) isManager() bool {
+	return slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool { return n.Name == w.Node && n.Kind == cluster.Manager })
 }
 
 // mayTransfer reports whether this node has a reason to move the Raft leader, depending on where

@@ -17,6 +17,9 @@ const (
 	unusableAfter = 10 * time.Second
 )
 
+// avoidFor is how long this node does not move the Raft leader back to a voter that was unusable.
+const avoidFor = time.Hour
+
 // failing records the reads through Consul's leader that have failed in a row.
 type failing struct {
 	leader      string // empty: the last read did not fail, or there is no leader
@@ -56,15 +59,44 @@ func (w *watcher) tryLeader(ctx context.Context) {
 				leader = n.Name
 			}
 		}
-		w.noteRead(time.Now(), leader)
+		if w.planCampaign(time.Now(), leader) { // at once, while that voter is still the leader
+			err := w.Raft.Campaign(ctx)
+			w.Logger.Warn("most voters get no answers from the Raft leader; asked for an election", "leader", leader, "error", err)
+		}
 	}
 }
 
-// noteRead records a read through Consul's leader; see failing.next.
-func (w *watcher) noteRead(now time.Time, leader string) {
+// shouldCampaign reports whether a manager that cannot use the Raft leader should start an
+// election. A transfer cannot help, because it goes through that leader.
+//
+// Most voters must be unable to use the leader. So a follower with a fault of its own never
+// disturbs the others. The back-off leaves a slow successor the time that it needs.
+func shouldCampaign(now time.Time, cannotUse, voters int, campaigns moves) bool {
+	return 2*cannotUse > voters && now.Sub(campaigns.last) >= backoff(campaigns.count)
+}
+
+// planCampaign records a read through Consul's leader; see failing.next. It reports whether to
+// start an election now, and records that too.
+func (w *watcher) planCampaign(now time.Time, leader string) bool {
+	answering := w.answering(now)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.failing = w.failing.next(now, leader)
+	if w.failing.unusable(w.members.Options) == "" {
+		return false
+	}
+	w.unusable[leader] = now
+	cannotUse := 1
+	for _, n := range answering {
+		if w.cannotUse[n.Name] == leader {
+			cannotUse++
+		}
+	}
+	if !w.isManager() || !shouldCampaign(now, cannotUse, len(w.members.Voters), w.campaigns) {
+		return false
+	}
+	w.campaigns = w.campaigns.next(now, w.Node)
+	return true
 }
 
 func (w *watcher) unusableLeader() string {

@@ -4,6 +4,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // longEnough is the longest time until the verdict names an unusable leader.
@@ -32,4 +34,57 @@ func TestVerdictNamesAnUnusableLeader(t *testing.T) {
 		expect("node2", longEnough, "node2")
 		expect("", 2*tryTimeout, "")
 	})
+}
+
+// silentLeader runs node1 until it has found node3 unusable. node2 says that it cannot use the
+// voter node2Says. The node witness, if any, is a witness.
+func silentLeader(t *testing.T, witness, node2Says string) (n *network, stop func()) {
+	b, v := healthyTrio(t), trio()
+	if node, ok := v.Nodes[witness]; ok {
+		node.Kind = cluster.Witness
+		v.Nodes[witness] = node
+	}
+	b.network.silent, b.network.cannotUse = "node3", map[string]string{"node2": node2Says}
+	stop = b.run()
+	b.views <- v
+	time.Sleep(longEnough)
+	return b.network, stop
+}
+
+func (n *network) wantCampaigns(t *testing.T, after time.Duration, least, most int) {
+	t.Helper()
+	time.Sleep(after)
+	n.change(func() {
+		if n.campaigns < least || n.campaigns > most {
+			t.Errorf("started %d elections, want %d to %d", n.campaigns, least, most)
+		}
+	})
+}
+
+func TestUnusableLeaderIsReplacedAndAvoided(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, stop := silentLeader(t, "node3", "node3")
+		defer stop()
+		n.wantCampaigns(t, 0, 1, 2)
+		n.wantCampaigns(t, 45*time.Second, 3, 3) // node3 wins each time, and the pause doubles
+		n.change(func() { n.leader = "node1" })
+		n.wantTransfers(t, 30*time.Second) // a standby would otherwise yield to the witness
+		n.wantCampaigns(t, 0, 3, 3)
+	})
+}
+
+func TestUnusableLeaderIsKept(t *testing.T) {
+	for name, c := range map[string]struct{ witness, node2Says string }{
+		"the peer can use it, or has the former version": {},
+		"the peer names another leader":                  {node2Says: "node1"},
+		"this node is a witness":                         {witness: "node1", node2Says: "node3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				n, stop := silentLeader(t, c.witness, c.node2Says)
+				defer stop()
+				n.wantCampaigns(t, firstBackoff, 0, 0)
+			})
+		})
+	}
 }

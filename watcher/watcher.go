@@ -22,9 +22,9 @@ import (
 // Prober probes another voter directly, without Consul.
 type Prober interface {
 	// Probe succeeds if the node answers as a member of this cluster. It returns the voters that the
-	// node reaches, or nil if it does not know. An error wraps the network error, such as
-	// syscall.ECONNREFUSED.
-	Probe(ctx context.Context, node cluster.Node) (reached []string, err error)
+	// node reaches, or nil if it does not know, and Consul's leader if the node cannot use it. An
+	// error wraps the network error, such as syscall.ECONNREFUSED.
+	Probe(ctx context.Context, node cluster.Node) (reached []string, unusableLeader string, err error)
 }
 
 // Raft queries and moves Consul's leader.
@@ -40,6 +40,8 @@ type Raft interface {
 	SilentLeader(ctx context.Context, limit time.Duration) (address string)
 	// Transfer moves the leadership to the server on toNode.
 	Transfer(ctx context.Context, toNode string) error
+	// Campaign makes the local server start an election, without the leader's help.
+	Campaign(ctx context.Context) error
 }
 
 // Gossip is the local Consul agent's member list.
@@ -124,9 +126,13 @@ type watcher struct {
 	verdict  connectivity.Judgement
 	bootedAt time.Time // see connectivity.Observation
 	moves    moves
-	failing  failing
 
 	fewerSince map[string]time.Time // the peers that reach fewer voters than this manager
+
+	failing   failing
+	cannotUse map[string]string    // the leader that each peer says it cannot use
+	unusable  map[string]time.Time // when each voter was last an unusable leader for this node
+	campaigns moves
 }
 
 // raftSeen is the latest answer about Consul's leader.
@@ -181,6 +187,9 @@ func newWatcher(o Options) *watcher {
 		contacts: map[string]connectivity.Contact{},
 		reaches:  map[string][]string{},
 		outside:  map[netip.Addr]outsideSeen{},
+
+		cannotUse: map[string]string{},
+		unusable:  map[string]time.Time{},
 	}
 }
 
