@@ -89,7 +89,6 @@ func (s *session) loadIndex() error {
 		}
 	})
 	s.put(entries)
-	s.markNewStrays()
 	return nil
 }
 

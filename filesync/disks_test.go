@@ -221,27 +221,61 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	st.recorded(t, "wrote to the wrong disk")
 	st.handOver(b, 2)
 
-	// The operator moves one file aside, and copies the other, which the application then consumes.
+	// The operator moves one file aside, and the others to the active node.
 	must(t, os.Rename(a.path("dir"), a.path("../aside")))
 	a.write("late", "stray")
 	eventually(t, "a searches again", func() bool { return warns("lacks 3 files") })
 	for _, name := range []string{"spool", "late"} {
-		b.write(name, "stray")
-		b.sendTo()
-		must(t, os.Remove(b.path(name)))
+		must(t, os.Rename(a.path(name), b.path(name)))
 	}
 
 	a.swapDisk("empty", func() {}) // the wrong disk is unmounted
 	a.fails("is missing")
 	a.swapDisk("wrong", func() {})
 	inSync(t, 2, a, b)
-	eventually(t, "a forgets the consumed files", func() bool { return !warns("lacks 3") && !warns("lacks 2") })
+	eventually(t, "a forgets the files that have arrived", func() bool { return !warns("lacks 3") && !warns("lacks 2") })
 	if !warns("dir/upload") {
 		t.Fatalf("the right disk has ended the warning: %+v", a.report())
 	}
 	must(t, os.Rename(a.path("../aside"), b.path("dir")))
 	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
 	has(t, "dir/upload", "stray", a)
+}
+
+// The successor writes the same names as the node with the wrong disk, but not the same records.
+func TestTheApplicationDoesNotEndTheWarningOfTheWrongDisk(t *testing.T) {
+	st, a, b := pair(t)
+	warnings := func() string { return fmt.Sprint(a.report().Warnings) }
+	must(t, os.Mkdir(a.path("../wrong"), 0o755))
+	a.write("log", "before")
+	a.write("rotated", "before")
+	a.sendTo(b)
+	a.swapDisk("wrong", func() {
+		for _, name := range []string{"../wrong/copied", "../wrong/log", "../wrong/rotated"} {
+			a.write(name, "stray")
+			must(t, os.Chtimes(a.path(name), time.Time{}, time.Now().Add(-time.Hour)))
+		}
+	})
+	eventually(t, "a notes the files", func() bool { return strings.Contains(warnings(), "lacks 3 files") })
+	st.handOver(b, 2)
+	a.swapDisk("wrong", func() {})
+	inSync(t, 2, a, b)
+	b.write("log", "before, after")
+	must(t, os.Remove(b.path("rotated")))
+	b.sendTo(a)
+
+	// This file arrives last. When it has left the list, a has also judged the others.
+	must(t, os.Rename(a.path("../wrong/copied"), b.path("copied")))
+	list := a.engine.folders[0].straysFile()
+	eventually(t, "a forgets the copied file", func() bool {
+		text, _ := os.ReadFile(list)
+		return !strings.Contains(string(text), "copied")
+	})
+	if got := warnings(); !strings.Contains(got, "lacks 2 files") || !strings.Contains(got, list) {
+		t.Fatalf("a warns %s, want a warning about 2 files that names their list", got)
+	}
+	must(t, os.Remove(list))
+	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
 }
 
 // The folder's owner can rename the marker. The advice in the message then loses no file.

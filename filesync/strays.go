@@ -22,7 +22,6 @@ const maxStrays = 1000
 type stray struct {
 	Name    cluster.FilePath `json:"name"` // relative to the folder
 	ModTime int64            `json:"mtime"`
-	New     bool             `json:"new,omitempty"` // the right disk came back without a deletion of that name
 }
 
 // straySearch is what the last search has found, and on which disk.
@@ -35,10 +34,11 @@ func (f *folder) straysFile() string {
 	return f.engine.stateDir.path("folders", f.ID+".strays")
 }
 
-// hasArrived reports whether the folder has a stray, or has had it and deleted it since.
+// hasArrived reports whether the folder has a stray. A later file of that name, or its deletion,
+// proves nothing: the application may have written the same name on both disks, as with a log.
 func (f *folder) hasArrived(s stray) bool {
 	e := f.entry(string(s.Name))
-	return e.State == replica.Present && e.ModTime >= s.ModTime || e.State == replica.Deleted && s.New
+	return e.State == replica.Present && e.ModTime == s.ModTime
 }
 
 // noteStrays searches a folder that has no marker, if the application may write to it.
@@ -85,15 +85,6 @@ func (s *session) findStrays(root *tree.Dir) (found []stray) {
 	return found
 }
 
-// markNewStrays runs when the index is loaded. A deletion in it is older than the stray.
-func (f *folder) markNewStrays() {
-	list, _ := statefile.Read[[]stray](f.straysFile())
-	for i, s := range list {
-		list[i].New = s.New || f.entry(string(s.Name)).State != replica.Deleted
-	}
-	f.updateStrays(nil, list)
-}
-
 // updateStrays removes and adds strays in the list. It also removes those that have arrived.
 func (f *folder) updateStrays(remove, add []stray) {
 	old, _ := statefile.Read[[]stray](f.straysFile()) // the operator may have deleted it
@@ -124,6 +115,7 @@ func (f *folder) strayConditions() []condition {
 	}
 	return []condition{{key: "strays " + f.ID, message: fmt.Sprintf(
 		"%s lacks %s that %s wrote to the wrong disk, or while the folder's marker was missing, such as %q. "+
-			"Copy such files to the active node, or delete their list %s on %[3]s",
+			"Copy such files to the active node, but overwrite none: merge those that it has too. "+
+			"Then delete their list %s on %[3]s",
 		f.Name, cluster.Plural(len(list), "file"), f.engine.opts.Name, list[0].Name, f.straysFile())}}
 }
