@@ -287,4 +287,16 @@ func TestConsulKeepsItsTermWithoutAMajority(t *testing.T) {
 	if after := raft("term"); after != before {
 		t.Errorf("the term rose from %v to %v", before, after)
 	}
+
+	// Our builds with Raft 1.5 close the connection at a pre-vote. That must not prevent an election.
+	former, err := (&net.ListenConfig{}).Listen(ctx, "tcp", net.JoinHostPort(first, "8300"))
+	check(t, err)
+	defer former.Close()
+	go func() {
+		for conn, err := former.Accept(); err == nil; conn, err = former.Accept() {
+			_ = conn.(*net.TCPConn).CloseWrite()
+			defer conn.Close()
+		}
+	}()
+	waitFor(t, "the server stands for election", func() bool { return raft("term") != before })
 }
