@@ -25,6 +25,7 @@ const (
 	consulUnit  = "understudy-consul.service"
 	handlerUnit = "understudy-handler-runner.service"
 	watcherUnit = "understudy-consul-watcher.service"
+	checkUnit   = "understudy-check-runner.service"
 	helperUnit  = "understudy-postgres-helper.service"
 	backupUnit  = "understudy-backup-runner.service"
 	monitorUnit = "understudy-monitor.service"

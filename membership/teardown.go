@@ -200,7 +200,8 @@ func leaveConsul(ctx context.Context, h *node.Host, force bool) error {
 }
 
 // stopDaemons stops and disables the daemons. consul-watcher stops before handler-runner, or its
-// dead man's switch would treat that stop as a failure.
+// dead man's switch would treat that stop as a failure. check-runner stops after both, or its
+// expired checks would fence the node.
 func stopDaemons(ctx context.Context, h *node.Host, except ...string) error {
 	units := h.Units()
 	order := slices.DeleteFunc(packaging.Daemons(), func(u string) bool { return slices.Contains(except, u) })
@@ -221,7 +222,7 @@ func stopDaemons(ctx context.Context, h *node.Host, except ...string) error {
 
 // stopRank orders our units for stopping. A unit stops after those that need it.
 func stopRank(unit string) int {
-	return slices.Index([]string{watcherUnit, handlerUnit, helperUnit, keeperUnit, consulUnit}, unit)
+	return slices.Index([]string{watcherUnit, handlerUnit, checkUnit, helperUnit, keeperUnit, consulUnit}, unit)
 }
 
 // restorePostgres restores the original configuration of PostgreSQL and its unit.

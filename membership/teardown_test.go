@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -116,3 +117,16 @@ func TestRemovedMinorityIsNotForgotten(t *testing.T) {
 }
 
 func noProgress(string, bool, error) {}
+
+// Without check-runner, the checks expire within seconds. A handler-runner that still ran would
+// lose the lock, and consul-watcher would kill PostgreSQL.
+func TestTeardownDoesNotFence(t *testing.T) {
+	h := lostHost(t)
+	asked := recordUnits(t, h)
+	must(t, stopDaemons(t.Context(), h))
+	want := []string{"stop " + watcherUnit, "stop " + handlerUnit, "stop understudy-check-runner.service"}
+	got := slices.DeleteFunc(asked(), func(request string) bool { return !slices.Contains(want, request) })
+	if !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
