@@ -52,3 +52,26 @@ func TestRestoreReachesWhatAPromotionHasDiscarded(t *testing.T) {
 		t.Errorf("between the two: got timeline %d, the files %+v and %+v, want 3 with a warning", p.Branch.Timeline, p.Before, p.Discarded)
 	}
 }
+
+// The promoted node's WAL passes the position of the lost node's last backup of files.
+func TestFindMarksDiscardedFilesThatTheArchiveDoesNotReach(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.92"), t.Context()
+	n.backUpTable(t)
+	archivePromotion := n.forkHere(t, 3, "")
+	n.execute(t, "insert into t values ('archived')")
+	n.archiveAll(t)
+	n.execute(t, "insert into t values ('lost')")
+	saved := backups.FileBackup{At: time.Now().Truncate(time.Second).Add(time.Second), Node: "a", Cluster: "c", Position: n.pg.Monitor.Observe(ctx).Position}
+	must(t, n.repo.Files.Backup(ctx, saved, n.repo.host.Layout.Root, []string{"etc"}, func(string) {}))
+	archivePromotion()
+	segment, err := os.ReadFile(n.repo.firstSegment(t))
+	must(t, err)
+	n.archiveFiles(t, map[string][]byte{backups.Branch{Timeline: 3}.SegmentAt(saved.Position.LSN, 16<<20).Name(): segment})
+	n.repo.dateSegments(t, "00000003", saved.At.Add(time.Hour))
+
+	p, err := n.repo.Find(ctx, saved.At, nil)
+	if must(t, err); !p.IsDiscarded() || !p.Before.Unarchived {
+		t.Errorf("got timeline %d and the files %+v, want timeline 2 with unarchived files", p.Branch.Timeline, p.Before)
+	}
+}

@@ -85,6 +85,9 @@ func (r *Repository) find(ctx context.Context, at time.Time, reg *registry.Clien
 			return p, err
 		}
 	}
+	if p.IsDiscarded() { // the promoted node's WAL does not continue this branch
+		archive = slices.DeleteFunc(archive, func(s backups.Segment) bool { return s.Timeline > p.Branch.Timeline })
+	}
 	p.Former, _ = backups.Around(p.Files, p.Restored)
 	if p.Files = backups.WithoutAbandoned(p.Files, p.Branch); isLatest {
 		_, at = p.owner()

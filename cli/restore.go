@@ -208,7 +208,7 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 // printUnarchived explains a point whose backup of files is newer than the end of the WAL archive.
 func printUnarchived(w io.Writer, p restore.Plan, inCluster bool) {
 	fmt.Fprintln(w, "           This is NOT a consistent point: the WAL archive ends before the backup of files.")
-	if inCluster {
+	if inCluster && !p.IsDiscarded() {
 		fmt.Fprintln(w, "           The restore first tries to archive the missing commits, and refuses if it cannot.")
 	} else {
 		fmt.Fprintln(w, "           Any commits in between are missing, so rows may refer to files that are gone.")

@@ -47,3 +47,12 @@ func TestPlanSaysThatTheArchiveLacksCommits(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanPromisesNoArchivingOfADiscardedTimeline(t *testing.T) {
+	var p restore.Plan
+	p.Before, p.Discarded = backups.FileBackup{ID: "1", Unarchived: true}, []backups.Discarded{{Timeline: 2, Followed: true}}
+	var out strings.Builder
+	if printPlan(&out, p, true); !strings.Contains(out.String(), "commits in between are missing") {
+		t.Errorf("the plan does not say that commits are missing:\n%s", &out)
+	}
+}
