@@ -31,6 +31,8 @@ type VerdictReport struct {
 
 	// UnusableLeader names Consul's leader if this voter hears it, but has long got no answer from it.
 	UnusableLeader string `json:"unusable_leader,omitempty"`
+
+	BootedAt time.Time `json:"booted_at,omitzero"` // set until the wait after that boot is over
 }
 
 // Mode describes whether a node accepts writes, and whether they are safe.

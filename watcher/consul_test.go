@@ -158,7 +158,8 @@ func realOptions(t *testing.T, client *registry.Client, node string) watcher.Opt
 	dir := t.TempDir()
 	return watcher.Options{
 		Node: node, Verdict: filepath.Join(dir, "verdict.json"), Members: filepath.Join(dir, "members.json"),
-		Views: consul{client}, Raft: client.Raft, Gossip: client.Gossip, Prober: serfPort{},
+		BootWaitOver: dir, // it exists
+		Views:        consul{client}, Raft: client.Raft, Gossip: client.Gossip, Prober: serfPort{},
 		Gateway: func() (netip.Addr, bool) { return netip.Addr{}, false }, // tests stay on this machine
 		Logger:  slog.New(slog.NewTextHandler(t.Output(), nil)),
 	}

@@ -168,7 +168,10 @@ func healthyTrio(t *testing.T) *fixture {
 		Views: b.views, Prober: n, Raft: n, Gossip: n, Pinger: n,
 		Gateway: func() (netip.Addr, bool) { return netip.MustParseAddr("10.0.0.1"), true },
 		Logger:  slog.New(slog.DiscardHandler),
+
+		BootWaitOver: filepath.Join(dir, "boot-wait-over"),
 	}
+	b.endBootWait()
 	return b
 }
 

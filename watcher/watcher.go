@@ -8,6 +8,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net/netip"
+	"os"
 	"slices"
 	"sync"
 	"time"
@@ -69,6 +70,9 @@ type Options struct {
 	Node    string
 	Verdict string // file that the verdict is written to
 	Members string // file that caches the members, for a restart without Consul
+	// BootWaitOver is a file that ends the wait after a boot. handler-runner creates it once the node
+	// has caught up, and so may an operator.
+	BootWaitOver string
 
 	Views   Views
 	Prober  Prober
@@ -157,7 +161,7 @@ type activeSeen struct {
 // Run probes, judges and writes the verdict until ctx ends, and then returns nil. The last verdict
 // stays in its file and becomes stale. Run returns an error only for incomplete options.
 func Run(ctx context.Context, o Options) error {
-	if o.Node == "" || o.Verdict == "" || o.Members == "" || o.Views == nil || o.Prober == nil || o.Raft == nil || o.Gossip == nil || o.Logger == nil {
+	if o.Node == "" || o.Verdict == "" || o.Members == "" || o.BootWaitOver == "" || o.Views == nil || o.Prober == nil || o.Raft == nil || o.Gossip == nil || o.Logger == nil {
 		return errors.New("consul-watcher: options are not complete")
 	}
 	w := newWatcher(o)
@@ -193,7 +197,8 @@ func newWatcher(o Options) *watcher {
 	}
 }
 
-// restore loads the state from before a restart: the members, and the verdict unless it is stale.
+// restore loads the state from before a restart: the members, the wait after a boot, and the
+// verdict unless it is stale.
 func (w *watcher) restore() {
 	members, err := statefile.Read[membership](w.Members)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -202,7 +207,8 @@ func (w *watcher) restore() {
 	w.members = members
 	report, err := statefile.Read[cluster.VerdictReport](w.Verdict)
 	now := time.Now()
-	if errors.Is(err, fs.ErrNotExist) { // a boot empties /run
+	w.bootedAt = report.BootedAt
+	if errors.Is(err, fs.ErrNotExist) || w.bootedAt.After(now) { // a boot empties /run
 		w.bootedAt = now
 	}
 	if age := now.Sub(report.At); err == nil && age >= 0 && age < config.StaleAfter {
@@ -261,6 +267,7 @@ func (w *watcher) judge(ctx context.Context) {
 	var written time.Time
 	var failing bool
 	for ctx.Err() == nil {
+		bootedAt := w.updateBootWait()
 		now := time.Now()
 		before, j := w.decide(now)
 		if before.Verdict != j.Verdict {
@@ -270,6 +277,7 @@ func (w *watcher) judge(ctx context.Context) {
 		if !j.Same(before) || now.Sub(written) >= writeEvery {
 			report := j.Report(now)
 			report.UnusableLeader = w.unusableLeader()
+			report.BootedAt = bootedAt
 			err := statefile.WriteMode(w.Verdict, report, 0o644)
 			if err == nil {
 				written = now
@@ -305,6 +313,19 @@ func (w *watcher) allProbed() bool {
 	return len(w.members.Voters) > 0 && !w.raft.at.IsZero()
 }
 
+// updateBootWait ends the wait after a boot if it is over, and returns bootedAt. The majority ends
+// it only for a node without a database. A manager may still lack commits then.
+func (w *watcher) updateBootWait() time.Time {
+	_, err := os.Stat(w.BootWaitOver)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	hasDatabase := slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool { return n.Name == w.Node && n.Kind.HasDatabase() })
+	if err == nil || !hasDatabase && len(w.members.Voters) > 0 && w.verdict.Verdict == cluster.Majority {
+		w.bootedAt = time.Time{}
+	}
+	return w.bootedAt
+}
+
 // decide updates the verdict from the latest observations.
 func (w *watcher) decide(now time.Time) (before, after connectivity.Judgement) {
 	w.mu.Lock()
@@ -328,9 +349,6 @@ func (w *watcher) decide(now time.Time) (before, after connectivity.Judgement) {
 	}
 	before = w.verdict
 	w.verdict = c.Judge(now, o.Duration("minority_after"), before)
-	if w.verdict.Verdict == cluster.Majority {
-		w.bootedAt = time.Time{}
-	}
 	return before, w.verdict
 }
 

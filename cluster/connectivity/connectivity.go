@@ -76,7 +76,7 @@ type Observation struct {
 	Fresh       time.Duration // older contacts count as unknown
 	Outside     []Outside     // the ping targets, or else the gateway; may be empty
 	Asking      bool          // too few pings have ended to judge Outside
-	// BootedAt is when the host booted. It is zero once the node has been in the majority.
+	// BootedAt is when the host booted. It is zero once the node has caught up; see HasCaughtUp.
 	BootedAt time.Time
 	// HadAllCommits is whether the last known sync set proves that this node has every commit.
 	HadAllCommits bool
@@ -86,7 +86,15 @@ type Observation struct {
 // power cut minutes apart. A node that may lack acknowledged commits waits for an operator.
 const BootWait = 5 * time.Minute
 
-const endBootWait = "Start the other hosts. To serve without them, restart understudy-consul-watcher"
+const endBootWait = "Start the other hosts. To serve without them, run 'sudo touch /run/understudy/boot-wait-over'"
+
+// HasCaughtUp reports whether a manager is active, or follows the active node and has the WAL that
+// this node has published. That ends its wait after a boot. The leader key is no proof of an active
+// node, because it survives a power cut.
+func HasCaughtUp(r cluster.Report, set cluster.SyncSet) bool {
+	return r.Open || r.Streaming && r.Follows != 0 && r.Follows == set.Epoch &&
+		r.Position.Timeline >= set.Floor.Timeline && r.Position.LSN >= max(set.Floor.LSN, set.Written)
+}
 
 // Judgement is a verdict, together with the state that the next call of Judge needs. Start with the
 // zero value.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
@@ -410,4 +411,27 @@ func countUp(digits []int, base int) bool {
 		digits[i] = 0
 	}
 	return false
+}
+
+func TestHasCaughtUp(t *testing.T) {
+	at := func(timeline wal.Timeline, lsn wal.LSN) wal.Position {
+		return wal.Position{Timeline: timeline, LSN: lsn}
+	}
+	set := cluster.SyncSet{Epoch: 7, Floor: at(3, 100), Written: 120}
+	for name, c := range map[string]struct {
+		r    cluster.Report
+		want bool
+	}{
+		"the active node":         {cluster.Report{Open: true}, true},
+		"a standby that keeps up": {cluster.Report{Streaming: true, Follows: 7, Position: at(3, 120)}, true},
+		"one that is behind":      {cluster.Report{Streaming: true, Follows: 7, Position: at(3, 110)}, false},
+		"on an earlier timeline":  {cluster.Report{Streaming: true, Follows: 7, Position: at(2, 120)}, false},
+		"its upstream is dead":    {cluster.Report{Follows: 7, Position: at(3, 120)}, false},
+		"it follows no epoch":     {cluster.Report{Streaming: true, Position: at(3, 120)}, false},
+		"the sync set is older":   {cluster.Report{Streaming: true, Follows: 8, Position: at(3, 120)}, false},
+	} {
+		if got := HasCaughtUp(c.r, set); got != c.want {
+			t.Errorf("%s: %v, want %v", name, got, c.want)
+		}
+	}
 }

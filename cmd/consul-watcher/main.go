@@ -73,6 +73,8 @@ func watch(ctx context.Context, root string) error {
 		Views:   daemon.Views{Host: host, Store: reg.Store}, Raft: reg.Raft, Gossip: reg.Gossip, Prober: peers,
 		Gateway: watcher.GatewayOf(host.Record.Node),
 		Logger:  host.Log,
+
+		BootWaitOver: host.Layout.BootWaitOver(),
 	})
 }
 

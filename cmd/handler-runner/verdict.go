@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
+	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -42,6 +44,28 @@ func (a *adapters) noticeVerdicts(ctx context.Context, changed func()) error {
 		before = v
 		changed()
 	}
+}
+
+// caughtUpEvery is how often a node that has not caught up since its boot checks that again.
+const caughtUpEvery = 100 * time.Millisecond
+
+// endBootWait tells consul-watcher when this node has caught up, and then returns.
+func (a *adapters) endBootWait(ctx context.Context, h *handlerrunner.Handler) error {
+	file := a.host.Layout.BootWaitOver()
+	for failed := false; wait.Sleep(ctx, caughtUpEvery) == nil; {
+		if !connectivity.HasCaughtUp(h.ReportWithoutHistory(), h.View().Sync) {
+			continue
+		}
+		err := os.WriteFile(file, nil, 0o600)
+		if _, statErr := os.Stat(file); statErr == nil { // root may own it
+			break
+		}
+		if !failed {
+			a.host.Log.Error("cannot end the wait after the boot; this node will not serve a minority", "error", err)
+		}
+		failed = true
+	}
+	return nil
 }
 
 // rewatch watches Consul until ctx ends. When this node is cut off, earlier reads may be stale, so

@@ -38,6 +38,9 @@ func Paths(root string) Layout {
 // Verdict is the file of consul-watcher's connectivity verdict.
 func (l Layout) Verdict() string { return filepath.Join(l.Run, "verdict.json") }
 
+// BootWaitOver exists once a manager has caught up since its boot, or an operator has created it.
+func (l Layout) BootWaitOver() string { return filepath.Join(l.Run, "boot-wait-over") }
+
 // Files is the file of file-sync's report.
 func (l Layout) Files() string { return filepath.Join(l.Run, "files.json") }
 

@@ -85,7 +85,9 @@ func onlyOneBoots(t *testing.T, g *testCluster) {
 			}
 			return err
 		})
-		g.mustDev(t, "kill", first, "consul-watcher") // its restart ends the wait
+		if err := os.WriteFile(g.host(t, first).Layout.BootWaitOver(), nil, 0o644); err != nil {
+			t.Fatal(err)
+		}
 		g.waitServesMinority(t, first)
 		g.waitWritable(t, first)
 		g.mustDev(t, "start", late)
