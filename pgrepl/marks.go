@@ -60,10 +60,10 @@ func (d *DataDir) Complete() bool {
 	return err == nil && id == c.SystemID && !outdated
 }
 
-// lostMark returns a mark that somebody has deleted from beside a database, or "". Nothing rewrites
-// it: a directory on the wrong disk can look the same.
-func (d *DataDir) lostMark() string {
-	if d.missingMark() == "" {
+// markProblem returns why the marks beside a database keep it from starting, or "". Nothing
+// rewrites a deleted mark: a directory on the wrong disk can look the same.
+func (d *DataDir) markProblem() string {
+	if d.describeMarks() == "" {
 		return ""
 	}
 	unlock, err := d.lockWith((*flock.Flock).TryRLock)
@@ -71,19 +71,24 @@ func (d *DataDir) lostMark() string {
 		return ""
 	}
 	defer unlock()
-	return d.missingMark()
+	return d.describeMarks()
 }
 
-func (d *DataDir) missingMark() string {
+func (d *DataDir) describeMarks() string {
+	const missing = ` is missing, so this node cannot start PostgreSQL or be elected; ` +
+		`see "A file beside the data directory is missing" in docs/guides/troubleshooting.md`
 	dir := d.cfg.DataDir
 	_, outdated := d.missedStarts()
 	switch {
 	case d.SystemID() == "" || exists(rewindMark(dir)) || d.user.isUnusedClone(dir):
 		return ""
 	case !exists(completeMark(dir)):
-		return completeMark(dir)
+		return completeMark(dir) + missing
 	case outdated && !exists(startsMark(dir)):
-		return startsMark(dir)
+		return startsMark(dir) + missing
+	case outdated:
+		return `the data directory is outdated, so this node cannot start PostgreSQL or be elected; ` +
+			`see "The wrong disk is mounted" in docs/guides/troubleshooting.md`
 	}
 	return ""
 }

@@ -1,6 +1,7 @@
 package pgrepl_test
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -250,4 +251,18 @@ func TestPromoteTriggerFileIsReported(t *testing.T) {
 	const line = "promote_trigger_file = 'promote-me'\n"
 	must(t, os.WriteFile(file, []byte(line), 0o644))
 	a.wantProblem(t, "line 1 of "+file+" sets promote_trigger_file")
+}
+
+// An earlier copy of the database never starts. The alarm and the elections must say why.
+func TestOutdatedDirectoryIsReported(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.Stop(t)
+	a.wantProblem(t, "")
+	must(t, os.WriteFile(a.Instance.DataDir+".starts", []byte("0\n"), 0o600))
+	const want = "the data directory is outdated"
+	a.wantProblem(t, want)
+	if _, err := a.Replication.Detach(ctxOf(t)); !errors.Is(err, pgrepl.ErrNotRunning) || !strings.Contains(err.Error(), want) {
+		t.Errorf("Detach: %v; want %q", err, want)
+	}
 }

@@ -130,14 +130,10 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 			return r, err
 		}
 	}
-	var lost string
-	if mark := s.data.lostMark(); mark != "" {
-		lost = mark + ` is missing, so this node cannot start PostgreSQL or be elected; ` +
-			`see "A file beside the data directory is missing" in docs/guides/troubleshooting.md`
-	}
+	marks := s.data.markProblem()
 	r, err = s.reportShared(ctx, settings)
 	if isDown(err) {
-		return cluster.SettingsReport{Problem: lost}, nil
+		return cluster.SettingsReport{Problem: marks}, nil
 	}
 	if err != nil {
 		return r, err
@@ -148,7 +144,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if problems := s.overrides(); len(problems) > 0 {
 		r.Problem = problems[0].What + "; " + problems[0].Remedy
 	}
-	r.Problem = cmp.Or(lost, r.Problem)
+	r.Problem = cmp.Or(marks, r.Problem)
 	return r, nil
 }
 

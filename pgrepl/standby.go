@@ -77,6 +77,11 @@ func (r *Replication) Detach(ctx context.Context) (at wal.Position, err error) {
 	if err == nil || isDown(err) {
 		err = cmp.Or(r.stopForPartialForks(ctx, at.Timeline), err)
 	}
+	if errors.Is(err, ErrNotRunning) {
+		if problem := r.data.markProblem(); problem != "" {
+			err = fmt.Errorf("%s: %w", problem, err)
+		}
+	}
 	if err != nil {
 		return wal.Position{}, err
 	}
