@@ -155,6 +155,10 @@ func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) 
 				e.Log.Warn("WAL catch-up failed", "from", out.CatchUpSource, "epoch", b.Epoch, "error", err)
 			}
 		}
+		slices.SortFunc(silent, func(x, y election.Rejected) int { return strings.Compare(x.Node, y.Node) })
+		for _, r := range silent {
+			out.Rejected = append(out.Rejected, election.Rejected{Node: r.Node, Reason: "it gave no answer: " + r.Reason})
+		}
 		return fmt.Errorf("election for epoch %d: no winner: %s", b.Epoch, out.Explain())
 	}
 	ok, err := e.Store.SetElected(ctx, b.View, cluster.Assignment{

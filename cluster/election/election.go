@@ -189,8 +189,12 @@ func chooseFurthest(b Ballot) Outcome {
 		return v.undecided("no node with a complete copy of the database has answered")
 	}
 	if top := v.valid[0]; b.isBelowFloor(top) {
-		return v.undecided(fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %s has only %s. "+
-			"Was its disk reverted to a snapshot?", b.View.Sync.Floor, top.Node, top.Position))
+		advice := "Start a node that has them"
+		if b.View.Sync.Enough(v.counted) { // one of these nodes once had them
+			advice = "Was its disk reverted to a snapshot?"
+		}
+		return v.undecided(fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %s has only %s. %s",
+			b.View.Sync.Floor, top.Node, top.Position, advice))
 	}
 	async := b.View.SyncMode() == cluster.Async
 	if !async && !b.holdsAllCommits(v.counted) {
