@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -108,7 +109,7 @@ func (m *member) lacking(ctx context.Context, view cluster.View, upTo wal.LSN, n
 func lacks(kind cluster.Kind, r cluster.Report, upTo wal.LSN) string {
 	switch {
 	case kind == cluster.Manager && !r.Open && !r.Streaming:
-		return fmt.Sprintf("is %s, and does not stream: %s", r.State, r.Reason)
+		return fmt.Sprintf("is %s, and does not stream: %s", r.State, cmp.Or(r.Reason, "see 'understudy cluster status'"))
 	case kind == cluster.Manager && r.Position.LSN < upTo:
 		return fmt.Sprintf("is %d bytes behind", upTo-r.Position.LSN)
 	case kind != cluster.Witness && !r.Files.KeepsUp():

@@ -21,6 +21,7 @@ func TestLacks(t *testing.T) {
 		"a standby that lacks a file":      {cluster.Manager, cluster.Report{Streaming: true, Position: at(100), Files: cluster.FilesReport{Complete: cluster.No}}, "every file"},
 		"a standby that does not know yet": {cluster.Manager, cluster.Report{Streaming: true, Position: at(100)}, "every file"},
 		"one that is rebuilt":              {cluster.Manager, cluster.Report{State: cluster.Rejoining, Position: at(100), Files: cluster.FilesReport{Complete: cluster.Yes}}, "is rejoining"},
+		"one that gives no reason":         {cluster.Manager, cluster.Report{State: cluster.Standby}, "does not stream: see 'understudy"},
 		"a runner":                         {cluster.Runner, cluster.Report{Files: cluster.FilesReport{Complete: cluster.Yes}}, ""},
 		"a runner that lacks a file":       {cluster.Runner, cluster.Report{Files: cluster.FilesReport{Complete: cluster.No}}, "every file"},
 	} {

@@ -154,7 +154,7 @@ func (h *Host) activeEpoch(ctx context.Context) (cluster.Epoch, error) {
 	case err != nil:
 		return 0, err
 	case !ok:
-		return 0, errors.New("no node is active, so this one may lack commits and files; see 'understudy cluster explain'")
+		return 0, errors.New("no node is active, so this one may lack commits and files; see 'understudy cluster status'")
 	case active.Name != h.Record.Node.Name:
 		return 0, fmt.Errorf("a standby may lack commits and files; run the command on %s, the active node", active.Name)
 	}

@@ -183,7 +183,7 @@ func (j *judge) cluster() {
 			"If it has happened, writes resume when Consul is back.",
 			"%s cannot read Consul: %s", j.Self, j.NoConsul)
 	case j.active == "":
-		j.add(NoActive, "", Critical, "'understudy cluster explain' and 'understudy cluster nodes list' say why.", "no node is active")
+		j.add(NoActive, "", Critical, "'understudy cluster status' says why.", "no node is active")
 	default:
 		j.protection()
 		j.address()

@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node of {{ $labels.cluster }} is active
-          description: "'understudy cluster explain' and 'understudy cluster nodes list' say why."
+          description: "'understudy cluster status' says why."
       - alert: UnderstudyMemberDown
         expr: min by (cluster, member) (understudy_member_up) == 0
         for: 1m
