@@ -22,7 +22,7 @@ func TestAddressHint(t *testing.T) {
 
 func TestVotersHint(t *testing.T) {
 	for verdict, want := range map[cluster.Verdict]bool{cluster.Majority: true, cluster.Undecided: false} {
-		err := withVotersHint(registry.ErrUnavailable, cluster.VerdictReport{Verdict: verdict, Reached: []string{"a", "b"}})
+		err := withVotersHint(registry.ErrUnavailable, cluster.VerdictReport{Verdict: verdict, Reached: []string{"a", "b"}, UnusableLeader: cluster.AnyLeader})
 		if !errors.Is(err, registry.ErrUnavailable) || strings.Contains(err.Error(), "Consul's data was deleted") != want {
 			t.Errorf("%s: %v", verdict, err)
 		}

@@ -30,10 +30,14 @@ type VerdictReport struct {
 	At      time.Time `json:"at"`
 
 	// UnusableLeader names Consul's leader if this voter hears it, but has long got no answer from it.
+	// It is AnyLeader if this voter has long heard none.
 	UnusableLeader string `json:"unusable_leader,omitempty"`
 
 	BootedAt time.Time `json:"booted_at,omitzero"` // set until the wait after that boot is over
 }
+
+// AnyLeader stands for Consul's leader, whichever voter that is.
+const AnyLeader = "*"
 
 // Mode describes whether a node accepts writes, and whether they are safe.
 type Mode string

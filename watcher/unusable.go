@@ -88,7 +88,7 @@ func (w *watcher) planCampaign(now time.Time, leader string) bool {
 	w.unusable[leader] = now
 	cannotUse := 1
 	for _, n := range answering {
-		if w.cannotUse[n.Name] == leader {
+		if says := w.cannotUse[n.Name]; says == leader || says == cluster.AnyLeader {
 			cannotUse++
 		}
 	}
@@ -99,8 +99,12 @@ func (w *watcher) planCampaign(now time.Time, leader string) bool {
 	return true
 }
 
+// unusableLeader returns the value of cluster.VerdictReport.UnusableLeader.
 func (w *watcher) unusableLeader() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if w.raft.has == cluster.No && w.raft.at.Sub(w.raft.from) >= w.members.Options.Stretch(unusableAfter) {
+		return cluster.AnyLeader // it wins no election while the others hear a leader
+	}
 	return w.failing.unusable(w.members.Options)
 }

@@ -1,6 +1,7 @@
 package watcher
 
 import (
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -32,6 +33,11 @@ func TestVerdictNamesAnUnusableLeader(t *testing.T) {
 		n.change(func() { n.leader = "node2" })
 		expect("node2", unusableAfter, "") // so does another leader
 		expect("node2", longEnough, "node2")
+		expect("", 2*tryTimeout, "")
+		n.change(func() { n.leader = "" })
+		expect("", unusableAfter/2, "") // an election takes its time
+		expect("", unusableAfter, cluster.AnyLeader)
+		n.change(func() { n.agent = errors.New("down") }) // it could not vote
 		expect("", 2*tryTimeout, "")
 	})
 }
@@ -70,6 +76,15 @@ func TestUnusableLeaderIsReplacedAndAvoided(t *testing.T) {
 		n.change(func() { n.leader = "node1" })
 		n.wantTransfers(t, 30*time.Second) // a standby would otherwise yield to the witness
 		n.wantCampaigns(t, 0, 3, 3)
+	})
+}
+
+// The peer cannot win an election by itself, because this node still hears the leader.
+func TestUnusableLeaderIsReplacedIfThePeerHearsNone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, stop := silentLeader(t, "node3", cluster.AnyLeader)
+		defer stop()
+		n.wantCampaigns(t, 0, 1, 2)
 	})
 }
 
