@@ -11,16 +11,17 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
-// A running standby reports the WAL that it has once received, even if a file was damaged or deleted
-// since. A promotion takes the first invalid record for the end of WAL, and drops all later commits.
+// A running standby reports the WAL that it has once received, even if a file was damaged or
+// deleted since. A promotion takes the first invalid record for the end of WAL, and drops all later
+// commits.
 
 // damagedAfter is how long replay must fail at one record, in addition to its retry interval. One
 // failure proves nothing: replay also waits for a retry when it finds that its receiver is gone.
 const damagedAfter = 3 * time.Second
 
-// replaySQL returns the replayed LSN, whether there is nothing to wait for, whether replay waits for
-// a retry, the retry interval in milliseconds, and the segment size. Only the promotion itself ends
-// a recovery_min_apply_delay that overrides ours.
+// replaySQL returns the replayed LSN, whether there is nothing to wait for, whether replay waits
+// for a retry, the retry interval in milliseconds, and the segment size. Only the promotion itself
+// ends a recovery_min_apply_delay that overrides ours.
 const replaySQL = `select coalesce(pg_last_wal_replay_lsn()::text, ''),
 	not pg_is_in_recovery() or coalesce(pg_last_wal_replay_lsn() >= pg_last_wal_receive_lsn(), true) or event = 'RecoveryApplyDelay',
 	event = 'RecoveryRetrieveRetryInterval',
@@ -67,8 +68,8 @@ func (r *Replication) finishReplay(ctx context.Context) error {
 	})
 }
 
-// isTorn reports whether all WAL between start and end is one incomplete record. The record's length
-// may be damaged, so the header of the last page must agree with it.
+// isTorn reports whether all WAL between start and end is one incomplete record. The record's
+// length may be damaged, so the header of the last page must agree with it.
 func (w walFiles) isTorn(start, end wal.LSN) bool {
 	first, last := start-start%walPageSize, roundUp(end, walPageSize)-walPageSize
 	start = max(start, first+w.headerSize(first))

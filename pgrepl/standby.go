@@ -151,8 +151,8 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 // it does only that. Call Checkpoint afterwards, which need not finish quickly.
 //
 // It stops a standby that knows a timeline which it has not reached, and the error then wraps
-// ErrNotRunning. Call it again when the server runs. If the error wraps ErrDamagedWAL, the server is
-// still a standby. After a restart it reports only the WAL that it can replay.
+// ErrNotRunning. Call it again when the server runs. If the error wraps ErrDamagedWAL, the server
+// is still a standby. After a restart it reports only the WAL that it can replay.
 func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	defer wrap(&err, "promote")
 	if err := r.finishReplay(ctx); err != nil {

@@ -33,8 +33,8 @@ func NotifyAlive(ctx context.Context) {
 	}
 }
 
-// DelayStop asks systemd not to kill this daemon within d, although TimeoutStopSec= may have passed.
-// Call it only after SIGTERM. The init of a dev node grants no delay.
+// DelayStop asks systemd not to kill this daemon within d, although TimeoutStopSec= may have
+// passed. Call it only after SIGTERM. The init of a dev node grants no delay.
 func DelayStop(d time.Duration) {
 	_, _ = daemon.SdNotify(false, fmt.Sprintf("EXTEND_TIMEOUT_USEC=%d", d.Microseconds()))
 }

@@ -73,8 +73,8 @@ func handlerFreezes(t *testing.T, g *testCluster) {
 	})
 }
 
-// daemonsStop stops the active node's daemons together. consul-watcher must fence the node before it
-// exits, without postgres-helper.
+// daemonsStop stops the active node's daemons together. consul-watcher must fence the node before
+// it exits, without postgres-helper.
 func daemonsStop(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)
 	n := g.node(t, before.Active)
