@@ -30,8 +30,8 @@ type SyncSet struct {
 	// has gone back in time, such as a virtual machine that was reverted to a snapshot.
 	Floor wal.Position `json:"floor,omitzero"`
 
-	// Written is a position that Active has flushed on the timeline of Floor. It is recent in
-	// sync_mode async, where max_lag_on_failover counts from it. Unlike Floor it may lie within a
+	// Written is a position that Active has flushed on the timeline of Floor. It is recent while K
+	// is 0. In sync_mode async, max_lag_on_failover counts from it. Unlike Floor it may lie within a
 	// record, so Active itself may be behind it after a crash.
 	Written wal.LSN `json:"written,omitempty"`
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 // do runs one command: a verb, nodes and settings.
@@ -124,6 +125,13 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.note("", "%s", why)
+		return nil
+	},
+	"show-caught-up": func(w *world, h *host, _ []string) error {
+		caughtUp := connectivity.HasCaughtUp(h.handler.ReportWithoutHistory(), h.handler.View().Sync)
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.note(h.name, "has caught up: %v", caughtUp)
 		return nil
 	},
 	"force": func(w *world, h *host, _ []string) error { // an operator forces a promotion

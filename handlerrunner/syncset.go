@@ -165,8 +165,8 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 	return nil
 }
 
-// publishProgress publishes how far the sync set has come, or in sync_mode async how far
-// this node has. It must not run during a change of the quorum: the new members need only the WAL
+// publishProgress publishes how far the sync set has come, or how far this node has if commits
+// wait for nobody. It must not run during a change of the quorum: the new members need only the WAL
 // from before that change.
 func (s *syncSet) publishProgress(ctx context.Context, o cluster.Observation, db cluster.Database) error {
 	set := o.View.Sync
@@ -175,7 +175,7 @@ func (s *syncSet) publishProgress(ctx context.Context, o cluster.Observation, db
 		return nil
 	case replayed > set.Floor.LSN:
 		set.Floor = wal.Position{Timeline: db.Position.Timeline, LSN: replayed}
-	case o.View.SyncMode() == cluster.Async && db.Position.LSN > set.Written:
+	case set.K == 0 && db.Position.LSN > set.Written:
 		set.Written = db.Position.LSN
 	default:
 		return nil
