@@ -35,10 +35,12 @@ func newSwitch(t *testing.T) deadman.Switch {
 
 func TestActsWhenNotHeldAgain(t *testing.T) {
 	s := newSwitch(t)
-	until := time.Now().Add(200 * time.Millisecond)
+	began := time.Now()
+	until := began.Add(200 * time.Millisecond)
 	if err := s.Hold(until); err != nil {
 		t.Fatal(err)
 	}
+	until = until.Add(-time.Since(began)) // a delay in Hold makes the deadline earlier; see ToBootTime
 	const grace = 100 * time.Millisecond
 	calls := watched(t, s, grace, 2)
 	for range 3 { // two fail
