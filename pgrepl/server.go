@@ -11,6 +11,18 @@
 //
 // The process must run as root or as PostgreSQL's system user. The user "understudy" can use only
 // the Monitor.
+//
+//	prepare.go     sets a server up; conf.go has its settings, roles.go its roles
+//	hba.go         who may connect
+//	observe.go     the Monitor; control.go reads the control data and the timeline history
+//	standby.go     follows, detaches and promotes; slots.go keeps the replication slots
+//	quorum.go      which standbys must confirm a commit
+//	clone.go       copies the primary; rewind.go rewinds, aside.go sets a data directory aside
+//	datadir.go     finds and stops the server's process
+//	divergence.go  keeps diverged writes, and export.go exports them; divergence/ stores them
+//	backups.go     what backups need; recovery.go and scratch.go restore into a scratch server
+//	helper/        postgres-helper and its client
+//	pgtest/        real servers for tests
 package pgrepl
 
 import (
