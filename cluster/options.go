@@ -31,7 +31,7 @@ var knownOptions = []Option{
 	{Name: "check_fail_fast", Default: "true", Unit: "true or false", PerNode: true, check: boolean,
 		Effect: "fail a health check at the first error, instead of when its TTL expires"},
 	{Name: "check_ttl_multiplier", Default: "1", Unit: "factor", PerNode: true, check: ttlFactor,
-		Effect: "multiplies the TTL of every health check and of the leader lock's session; 3 suits an unstable network"},
+		Effect: "multiplies the TTL of every health check and of the leader lock's session, and most failover timeouts; 3 suits an unstable network; the drop from the sync set and the failback use the cluster's value, not a node's"},
 	{Name: "consul_raft_multiplier", Default: "1", Unit: "factor", PerNode: true, check: raftFactor,
 		Effect: "Consul's raft_multiplier: multiplies its Raft timeouts; takes effect when Consul restarts"},
 	{Name: "file_rescan_interval", Default: "60s", Unit: "duration", PerNode: true, check: atLeastOneSecond,
