@@ -30,7 +30,7 @@ type leadership struct {
 	since     time.Time // when the Raft leader or the active node last changed
 	others    []string  // managers that answer and lack none of this node's links, sorted
 	witnesses []string  // likewise
-	taker     string    // this node, if it reaches more voters than the Raft leader
+	taker     string    // a voter that reaches more voters than the Raft leader
 	moves     moves
 }
 
@@ -60,7 +60,8 @@ func compareLinks(self string, answering []cluster.Node, reached []string) (miss
 // until the sync set has shrunk, and that needs Consul. Nothing waits for a witness.
 //
 // A node that does not reach the Raft leader can neither be active nor follow. So a manager takes
-// the leadership from a voter with a broken link. A witness's token cannot transfer it.
+// the leadership from a voter with a broken link. A witness's token cannot transfer it, so a leader
+// with a broken link gives it to the witness, also while no node is active.
 func (l leadership) target(now time.Time, calm time.Duration) string {
 	var targets []string
 	switch {
@@ -116,6 +117,7 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		moves:    w.moves,
 	}
 	fewerSince := map[string]time.Time{}
+	better := "" // a witness that reaches more voters than this node
 	for _, n := range answering {
 		missesVoter, reachesFewer := compareLinks(w.Node, answering, w.reaches[n.Name])
 		if reachesFewer && w.isManager() {
@@ -125,6 +127,9 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		case missesVoter, now.Sub(w.unusable[n.Name]) < avoidFor:
 		case n.Kind == cluster.Witness:
 			l.witnesses = append(l.witnesses, n.Name)
+			if len(w.reaches[n.Name]) > 1+len(answering) && w.isManager() {
+				fewerSince[w.Node], better = cmp.Or(w.fewerSince[w.Node], now), n.Name
+			}
 		default:
 			l.others = append(l.others, n.Name)
 		}
@@ -132,6 +137,9 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	w.fewerSince = fewerSince
 	if since, reachesFewer := fewerSince[w.raft.node]; reachesFewer && now.Sub(since) >= o.Stretch(linkBrokenFor) {
 		l.taker = w.Node
+		if w.raft.node == w.Node {
+			l.taker = better
+		}
 	}
 	to = l.target(now, o.Stretch(calmFor))
 	if to != "" {

@@ -121,3 +121,27 @@ func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
 		}
 	})
 }
+
+// Nobody is active, and node1 is Consul's leader. Only the witness node3 reaches node2, which may be
+// the only node that can win an election.
+func TestRaftLeaderYieldsToAWitnessWithMoreLinks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, v := healthyTrio(t), trio()
+		n, witness := b.network, v.Nodes["node3"]
+		witness.Kind = cluster.Witness
+		v.Nodes["node3"], v.Leader = witness, cluster.Leader{}
+		n.leader, n.reaches = "node1", map[string][]string{"node3": {"node1", "node2", "node3"}}
+		defer b.run()()
+		b.views <- v
+		n.wantTransfers(t, time.Minute)
+
+		n.change(func() { n.peers["node2"] = syscall.EHOSTUNREACH })
+		time.Sleep(freshFor)
+		n.change(func() { n.reaches["node3"] = []string{"node1", "node3"} })
+		n.wantTransfers(t, time.Minute) // node2 is dead, and a transfer would delay the failover
+
+		n.change(func() { n.reaches["node3"] = []string{"node1", "node2", "node3"} })
+		n.wantTransfers(t, linkBrokenFor+freshFor, "node3")
+		n.wantTransfers(t, time.Hour, "node3")
+	})
+}

@@ -131,7 +131,9 @@ type watcher struct {
 	bootedAt time.Time // see connectivity.Observation
 	moves    moves
 
-	fewerSince map[string]time.Time // the peers that reach fewer voters than this manager
+	// fewerSince has the peers that reach fewer voters than this manager. It has this manager if it
+	// reaches fewer than a witness.
+	fewerSince map[string]time.Time
 
 	failing   failing
 	cannotUse map[string]string    // the leader that each peer says it cannot use
