@@ -102,7 +102,7 @@ func (s *Setup) folderProblems() (problems []Problem) {
 	}
 	for _, dir := range []string{filepath.Dir(s.cfg.DataDir), filepath.Dir(s.cfg.ConfigFile), s.cfg.confDir()} {
 		if err := s.user.Write(func() error { return unix.Faccessat(unix.AT_FDCWD, dir, unix.W_OK, unix.AT_EACCESS) }); os.IsPermission(err) {
-			add(s.cfg.SystemUser+" cannot write to the folder "+dir, fmt.Sprintf("'chown %s: %s'", s.cfg.SystemUser, dir))
+			add(s.cfg.SystemUser+" cannot write to the folder "+dir, s.chownRemedy("chown", dir))
 		}
 	}
 	if n := len(filepath.Join(s.cfg.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
@@ -120,7 +120,7 @@ func (s *Setup) ownerProblems(dir os.FileInfo) (problems []Problem) {
 			return false
 		}
 		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as", file, userName(owner), s.cfg.SystemUser),
-			fmt.Sprintf("'chown -R %s: %s', or correct postgres.user", s.cfg.SystemUser, s.cfg.DataDir)})
+			s.chownRemedy("chown -R", s.cfg.DataDir) + ", or correct postgres.user"})
 		return true
 	}
 	if others(s.cfg.DataDir, dir) {
@@ -128,7 +128,7 @@ func (s *Setup) ownerProblems(dir os.FileInfo) (problems []Problem) {
 	}
 	if mode := dir.Mode().Perm(); mode != 0o700 && mode != 0o750 {
 		problems = append(problems, Problem{fmt.Sprintf("the data directory %s has the mode %#o, which PostgreSQL refuses", s.cfg.DataDir, mode),
-			"'chmod 0700 " + s.cfg.DataDir + "'"})
+			fmt.Sprintf("'sudo -u %s chmod 0700 %s'", s.cfg.SystemUser, s.cfg.DataDir)})
 	}
 	entries, err := os.ReadDir(s.cfg.DataDir)
 	if err != nil {
@@ -140,6 +140,18 @@ func (s *Setup) ownerProblems(dir os.FileInfo) (problems []Problem) {
 		}
 	}
 	return problems
+}
+
+// chownRemedy says how root gives a folder to PostgreSQL's user. That user can put a link into the
+// path, also after this check. So the command enters the folder first, and checks where it is.
+func (s *Setup) chownRemedy(chown, dir string) string {
+	dir = filepath.Clean(dir)
+	for part := dir; part != filepath.Dir(part); part = filepath.Dir(part) {
+		if target, err := os.Readlink(part); err == nil {
+			return fmt.Sprintf("%s is a symbolic link to %q; find out who created it before you change any owner", part, target)
+		}
+	}
+	return fmt.Sprintf(`as root, run 'cd -P %s && test "$PWD" = %[1]s && %s %s: .'`, dir, chown, s.cfg.SystemUser)
 }
 
 // userName returns a user's name, or the number if it has none.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -345,7 +346,7 @@ func TestPreflightOfOwners(t *testing.T) {
 		return strings.Join(all, "\n")
 	}
 	for mode, want := range map[os.FileMode]string{
-		0o755: "has the mode 0755, which PostgreSQL refuses; 'chmod 0700 " + i.DataDir + "'",
+		0o755: "has the mode 0755, which PostgreSQL refuses; 'sudo -u " + i.SystemUser + " chmod 0700 " + i.DataDir + "'",
 		0o500: "has the mode 0500",
 		0o750: "", 0o700: "",
 	} {
@@ -363,7 +364,8 @@ func TestPreflightOfOwners(t *testing.T) {
 	was := owned.Sys().(*syscall.Stat_t)
 	for _, file := range []string{i.DataDir, i.DataDir + "/global"} {
 		must(t, os.Chown(file, 0, 0))
-		want := file + " belongs to root and not to " + i.SystemUser + ", the user that PostgreSQL runs as; 'chown -R " + i.SystemUser + ": " + i.DataDir + "'"
+		want := file + " belongs to root and not to " + i.SystemUser + ", the user that PostgreSQL runs as; as root, run 'cd -P " + i.DataDir +
+			` && test "$PWD" = ` + i.DataDir + " && chown -R " + i.SystemUser + ": .'"
 		if got := problems(); !strings.Contains(got, want) {
 			t.Errorf("%q, want %q", got, want)
 		}
@@ -371,6 +373,25 @@ func TestPreflightOfOwners(t *testing.T) {
 	}
 	if got := problems(); got != "" {
 		t.Errorf("got the problems %q, want none", got)
+	}
+
+	// PostgreSQL's user can replace conf.d with a link, also after the message was printed.
+	confD, rootsFolder := filepath.Join(filepath.Dir(i.ConfigFile), "conf.d"), filepath.Join(filepath.Dir(i.ConfigFile), "root")
+	must(t, os.Chown(confD, 0, 0))
+	_, remedy, _ := strings.Cut(problems(), "'")
+	remedy = strings.TrimSuffix(remedy, "'")
+	must(t, exec.Command("sh", "-c", remedy).Run())
+	if got := problems(); got != "" {
+		t.Errorf("got the problems %q after %q, want none", got, remedy)
+	}
+	must(t, os.Mkdir(rootsFolder, 0o755))
+	must(t, os.RemoveAll(confD))
+	must(t, os.Symlink(rootsFolder, confD))
+	if exec.Command("sh", "-c", remedy).Run() == nil {
+		t.Errorf("%q follows a link", remedy)
+	}
+	if got := problems(); !strings.Contains(got, confD+" is a symbolic link") || strings.Contains(got, "chown") {
+		t.Errorf("got the problems %q, want the link and no chown", got)
 	}
 }
 

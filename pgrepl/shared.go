@@ -288,7 +288,7 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	}
 	if file := s.data.findUnreadable(); file != "" {
 		r.Problem = fmt.Sprintf("the user %s cannot read %q, which blocks every rewind and clone from this node; "+
-			"move it out of the data directory, or give it to that user", s.cfg.SystemUser, file)
+			"as that user, move it out of the data directory", s.cfg.SystemUser, file)
 	}
 	if tablespace != "" {
 		r.Problem = fmt.Sprintf("the tablespace %s blocks every rewind and clone, so a failed node cannot return; "+
