@@ -276,7 +276,7 @@ func (f *folder) explain(err error) error {
 		err = fmt.Errorf("its marker %s is missing. If somebody has renamed %s, rename it back. "+
 			"Otherwise move aside what the application has written there meanwhile, "+
 			"mount the right file system, and copy those files to the active node. "+
-			"If the files are lost, fetch them from the other nodes: mkdir -p %s && touch %s", marker, folders.MarkerDir, path.Dir(marker), marker)
+			"If the files are lost, fetch them from the other nodes: %s", marker, folders.MarkerDir, folders.MarkerCommand(marker))
 	case errors.Is(err, syscall.EROFS):
 		err = fmt.Errorf("%w. Mount it writable. Then, or if the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
 	case isShortage(err):

@@ -98,8 +98,8 @@ func (j *job) checkFolders(ctx context.Context) error {
 		id, _ := folders.ID(j.Layout.Root, f.Path) // file-sync would not run with a bad path
 		if marker := filepath.Join(f.Path, folders.Marker(id)); !exists(marker) {
 			return fmt.Errorf("the folder %s on %s lacks its marker. If its file system is not mounted, mount it. If the folder is lost, run: "+
-				"mkdir -p %s && touch %s && understudy install-permissions && systemctl restart understudy-file-sync",
-				f.Path, j.self(), filepath.Dir(marker), marker)
+				"%s && understudy install-permissions && systemctl restart understudy-file-sync",
+				f.Path, j.self(), folders.MarkerCommand(marker))
 		}
 	}
 	var report cluster.FilesReport

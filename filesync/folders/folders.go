@@ -35,6 +35,12 @@ func ID(root, path string) (string, error) {
 // without its marker, and creates a marker only under its own default name.
 func Marker(id string) string { return filepath.Join(MarkerDir, id) }
 
+// MarkerCommand returns the shell command with which root creates a marker. Unlike touch, cp -n
+// does not follow a link that the folder's owner has put in the marker's place.
+func MarkerCommand(marker string) string {
+	return fmt.Sprintf("mkdir -p %s && cp -nT /dev/null %s", filepath.Dir(marker), marker)
+}
+
 // Forget takes the marker from a folder. What that holds stays. Root calls it, so it follows no
 // link.
 func Forget(path, id string) error {
