@@ -86,7 +86,7 @@ type Observation struct {
 // power cut minutes apart. A node that may lack acknowledged commits waits for an operator.
 const BootWait = 5 * time.Minute
 
-const endBootWait = "Start the other hosts. To serve without them, run 'sudo touch /run/understudy/boot-wait-over'"
+const endBootWait = "Start the other hosts. To serve without them, run 'sudo -u understudy touch /run/understudy/boot-wait-over'"
 
 // HasCaughtUp reports whether a manager is active, or follows the active node and has the WAL that
 // this node has published. That ends its wait after a boot. The leader key is no proof of an active
