@@ -37,3 +37,15 @@ func TestClockIsStillAhead(t *testing.T) {
 		t.Error("the task is not due when the clock is right again")
 	}
 }
+
+// A differential backup would build on the misdated one and succeed, while nothing expires.
+func TestFullBackupInTheFutureIsNoBase(t *testing.T) {
+	_, v := trio()
+	recent, misdated := BaseBackup{Full: true, Began: minute(-60)}, BaseBackup{Full: true, Began: noon.AddDate(1, 0, 0)}
+	if NeedsFull([]BaseBackup{recent}, Run{}, State{}, v, noon) {
+		t.Error("a recent full backup does not count")
+	}
+	if !NeedsFull([]BaseBackup{recent, misdated}, Run{}, State{}, v, noon) {
+		t.Error("the next backup builds on the misdated one")
+	}
+}

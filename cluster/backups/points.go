@@ -29,7 +29,13 @@ const fullEvery = 7 * 24 * time.Hour
 
 // NeedsFull reports whether a run must take a full backup. After a request, a failed drill or a
 // failed verification it must, because the last full one may be damaged.
+//
+// It also must while a full backup is dated in the future. pgBackRest then refuses, which raises an
+// alarm. Differential backups would succeed until that date, and nothing would expire.
 func NeedsFull(all []BaseBackup, run Run, s State, v cluster.View, now time.Time) bool {
+	if slices.ContainsFunc(all, func(b BaseBackup) bool { return b.Full && isFuture(b.Began, now) }) {
+		return true
+	}
 	drill := s.Runs[Drill]
 	return run.IsRequested() || !slices.ContainsFunc(all, func(b BaseBackup) bool {
 		isSuspect := drill.Error != "" && b.Began.Before(drill.Ended) || b.Began.Before(s.VerifyFailed) && !isFuture(s.VerifyFailed, now)
