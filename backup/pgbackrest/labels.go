@@ -25,7 +25,8 @@ var (
 )
 
 // trimHistory removes the entries of backup.history that sort after every existing backup. No
-// restore reads them. pgBackRest's expiry removes only old entries, so this needs repo-rm.
+// restore reads them. pgBackRest's expiry removes only old entries, so this needs repo-rm. Its help
+// calls that command internal, so use this only after pgBackRest has refused a label.
 func (r *Repository) trimHistory(ctx context.Context) error {
 	run := func(argv ...string) (string, error) {
 		return r.run(ctx, command.Op{Label: "remove deleted backups from backup.history", Argv: append(argv, giveUpSoon)})

@@ -169,15 +169,17 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 		op.Argv = append(op.Argv, "--backup-standby", "--pg2-host="+primary.Name, "--pg2-path="+primary.DataDir, "--cmd-ssh="+primary.Tunnel)
 		op.Env = primary.Env
 	}
-	trimErr := r.trimHistory(ctx) // the backup may succeed without it
 	_, err := r.run(ctx, op)
-	switch {
-	case err == nil:
-		return nil
-	case trimErr != nil && refusedLabel.MatchString(err.Error()):
-		return fmt.Errorf("%w; %w", err, trimErr)
+	if err != nil && refusedLabel.MatchString(err.Error()) { // the later label may be a deleted backup's
+		if trimErr := r.trimHistory(ctx); trimErr != nil {
+			return fmt.Errorf("%w; %w", err, trimErr)
+		}
+		_, err = r.run(ctx, op)
 	}
-	return explainLabel(err)
+	if err != nil {
+		return explainLabel(err)
+	}
+	return nil
 }
 
 // Restore writes a base backup into an empty directory, and checks the checksum of every file. The
