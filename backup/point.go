@@ -163,6 +163,9 @@ func (p Point) fetch(ctx context.Context, pg *pgrepl.Server, dir string, progres
 	if major, err := pg.Setup.Major(ctx); err != nil || major != p.Database.Major {
 		return nil, cmp.Or(err, fmt.Errorf("the backup needs PostgreSQL %d, and this host has %d", p.Database.Major, major))
 	}
+	if err := pg.RefuseTablespaces(dir); err != nil {
+		return nil, err
+	}
 	scratch, err := pg.NewScratch(dir, p.Base.Size)
 	if err != nil {
 		return nil, err

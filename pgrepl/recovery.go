@@ -49,6 +49,10 @@ var (
 
 // recover is run in archive recovery.
 func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, do func() error) (got Recovered, err error) {
+	// A tablespace that is created after this check has no pages before the target.
+	if err := s.host.RefuseTablespaces(s.DataDir); err != nil {
+		return got, err
+	}
 	if r.Timeline > 1 {
 		err = s.write(s.Backups.WALFile(r.Timeline.HistoryFile()), r.History)
 	}

@@ -292,6 +292,7 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	}
 	if tablespace != "" {
 		r.Problem = fmt.Sprintf("the tablespace %s blocks every rewind and clone, so a failed node cannot return; "+
+			"it also blocks restores and drills, which would overwrite it; "+
 			"move its tables and indexes to pg_default, and drop it", tablespace)
 	}
 	if invalid != "" {
