@@ -187,10 +187,18 @@ func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]back
 	return sums, nil
 }
 
+// unchangedSQL compares the catalog of the snapshot with the present one, which COPY and these
+// functions see. has_column_privilege is null for a column that does not exist.
+const unchangedSQL = `select (to_regclass($1) = $2::oid and $3 in (0, pg_relation_filenode($2::oid))
+	and not exists (select from pg_attribute where attrelid = $2::oid and attnum > 0 and not attisdropped
+		and has_column_privilege(attrelid, attnum, 'select') is null)
+	and (select has_column_privilege(oid, (relnatts + 1)::int2, 'select') is null from pg_class where oid = $2::oid)) is true`
+
 // sumTable reads a table with COPY, which runs no code of the table's owner. A query would: the
 // planner evaluates index expressions, and the name may belong to a view by now.
 //
-// unchanged is false if the table was dropped, renamed, truncated or rewritten after the snapshot.
+// unchanged is false if the table was dropped, renamed, truncated or rewritten after the snapshot,
+// or has gained or lost a column.
 func sumTable(ctx context.Context, c *pgx.Conn, t table) (sum backups.TableChecksum, unchanged bool, err error) {
 	var rows lineSum
 	tag, err := c.PgConn().CopyTo(ctx, &rows, "copy "+t.Name+" to stdout")
@@ -205,8 +213,7 @@ func sumTable(ctx context.Context, c *pgx.Conn, t table) (sum backups.TableCheck
 	if err != nil {
 		return sum, false, err
 	}
-	err = c.QueryRow(ctx, `select (to_regclass($1) = $2::oid and $3 in (0, pg_relation_filenode($2::oid))) is true`,
-		t.Name, t.OID, t.File).Scan(&unchanged)
+	err = c.QueryRow(ctx, unchangedSQL, t.Name, t.OID, t.File).Scan(&unchanged)
 	return backups.TableChecksum{Rows: tag.RowsAffected(), Sum: strconv.FormatUint(rows.sum, 10)}, unchanged, err
 }
 

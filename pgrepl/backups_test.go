@@ -55,6 +55,8 @@ func TestChecksumsRunNoCodeOfTheApplication(t *testing.T) {
 		create materialized view summary as select 1 as x; create index on summary ((x + attack('summary')));
 		create table swapped (x int); create table replaced (x int); create table dropped (x int);
 		create schema moved create table t (x int);
+		create table wider (x int); create table narrower (x int, y int);
+		create table same (x int, y int, z int); alter table same drop y;
 		alter database postgres set role = app`)
 	all, err := n.Backups.Checksums(ctx)
 	must(t, err)
@@ -69,10 +71,14 @@ func TestChecksumsRunNoCodeOfTheApplication(t *testing.T) {
 	must(t, err)
 	n.asApp(t, `alter table swapped rename to old; create view swapped as select attack('view');
 		alter table replaced rename to older; create table replaced (x int);
-		drop table dropped; alter schema moved rename to away`)
+		drop table dropped; alter schema moved rename to away;
+		alter table wider add y int; alter table narrower drop y`)
 	sums, err := pgrepl.SumTables(ctx, c, new(int64(math.MaxInt64)))
 	must(t, err)
-	for _, name := range []string{"public.swapped", "public.replaced", "public.dropped", "moved.t"} {
+	if _, ok := sums["public.same"]; !ok {
+		t.Error("a table that lost a column before the snapshot has no checksum")
+	}
+	for _, name := range []string{"public.swapped", "public.replaced", "public.dropped", "moved.t", "public.wider", "public.narrower"} {
 		if _, ok := sums[name]; ok {
 			t.Errorf("%s has a checksum, but is no longer the table of the snapshot", name)
 		}
