@@ -36,6 +36,7 @@ type record struct {
 	Data    []byte               `json:"data,omitempty"`
 	Owner   *cluster.FileOwner   `json:"owner,omitempty"`
 	Version []protocol.Counter   `json:"version,omitempty"`
+	Since   int64                `json:"since,omitempty"`
 	Inode   uint64               `json:"inode,omitempty"`
 	Linked  bool                 `json:"linked,omitempty"`
 	Stamp   uint64               `json:"stamp,omitempty"`
@@ -81,7 +82,7 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 				return damaged(x.db.Path(), err)
 			}
 			entries = append(entries, &replica.Entry{
-				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version},
+				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version}, Since: r.Since,
 				Held: r.Held, Suspect: r.Suspect, Drifted: r.Drifted, Renamed: r.Renamed, Unknown: r.Unknown,
 				Inode: r.Inode, Linked: r.Linked, Stamp: r.Stamp, Written: r.Written,
 				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
@@ -144,7 +145,7 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Inode, e.Linked, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown})
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Since, e.Inode, e.Linked, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown})
 	if err != nil {
 		return err
 	}

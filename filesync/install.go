@@ -169,7 +169,11 @@ func (j *job) maySkipVersion() bool {
 }
 
 func (j *job) keep(name, origin string) error {
-	id, err := j.session.versions.Keep(j.root, name, origin)
+	var replaced time.Time
+	if j.ReplacedAt != 0 {
+		replaced = time.Unix(0, j.ReplacedAt)
+	}
+	id, err := j.session.versions.Keep(j.root, name, origin, replaced)
 	if err == nil {
 		j.kept = append(j.kept, id)
 	}

@@ -127,7 +127,7 @@ func (e *Engine) Versions(p cluster.FilePath) (list []cluster.FileVersion, err e
 	for _, v := range kept {
 		if name := f.fullName(v.Name); p.Contains(name) || v.Mode.IsDir() {
 			list = append(list, cluster.FileVersion{
-				File: cluster.File{Path: name, Size: v.Size, Written: v.ModTime}, Replaced: v.Kept,
+				File: cluster.File{Path: name, Size: v.Size, Written: v.ModTime}, Replaced: v.Kept.Add(-v.Delay),
 				Local: v.Origin == versions.Local, Touched: v.Origin == versions.Touched, Node: e.opts.Name, ID: cluster.FilePath(v.ID),
 				Mode: v.Mode, Target: cluster.FilePath(v.Target), Owner: e.owners.byNumber(v.UID, v.GID),
 			})
@@ -182,7 +182,7 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 		return false, err
 	}
 	if exists {
-		id, err := s.versions.Keep(root, name, versions.Replaced)
+		id, err := s.versions.Keep(root, name, versions.Replaced, time.Time{})
 		if err == nil {
 			err = s.versions.Sync(id)
 		}

@@ -269,6 +269,8 @@ func (s *session) commit(entries []*replica.Entry) error {
 	if len(entries) == 0 {
 		return nil
 	}
+	now := time.Now()
+	s.with(func(r *replica.Replica) { entries = r.Dated(entries, now) })
 	g := s.generations.forIndex()
 	if err := s.index.save(entries, g); err != nil {
 		return err

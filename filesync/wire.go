@@ -50,10 +50,11 @@ func blocksOf(c replica.Content) (blocks []protocol.BlockInfo) {
 	return blocks
 }
 
-// toWire uses the flag "invalid" for the two states that a peer must not take.
+// toWire uses the flag "invalid" for the two states that a peer must not take. It sends Since
+// as the sequence number, which has no other use here.
 func toWire(e *replica.Entry) protocol.FileInfo {
 	f := protocol.FileInfo{
-		Name: encodeName(e.Name), Version: e.Version,
+		Name: encodeName(e.Name), Version: e.Version, Sequence: e.Since,
 		Deleted:    e.State == replica.Deleted || e.State == replica.Removing,
 		RawInvalid: e.State == replica.Absent || e.State == replica.Removing,
 	}
@@ -84,11 +85,11 @@ func fromWire(f protocol.FileInfo, owners ownerPool) (*replica.Entry, error) {
 	case f.Deleted && f.RawInvalid:
 		return &replica.Entry{Name: name, State: replica.Removing, Version: f.Version}, nil
 	case f.Deleted:
-		return &replica.Entry{Name: name, State: replica.Deleted, Version: f.Version}, nil
+		return &replica.Entry{Name: name, State: replica.Deleted, Version: f.Version, Since: f.Sequence}, nil
 	case f.RawInvalid:
 		return &replica.Entry{Name: name}, nil
 	}
-	e := &replica.Entry{Name: name, State: replica.Present, Version: f.Version, Content: replica.Content{Mode: f.Permissions}}
+	e := &replica.Entry{Name: name, State: replica.Present, Version: f.Version, Since: f.Sequence, Content: replica.Content{Mode: f.Permissions}}
 	if o := f.Platform.Unix; o != nil {
 		e.Owner = owners.share(&cluster.FileOwner{User: o.OwnerName, Group: o.GroupName, UID: o.UID, GID: o.GID})
 	}

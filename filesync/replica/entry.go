@@ -68,6 +68,9 @@ type Entry struct {
 	Content
 	// Version is empty for a change that was made on a standby. Every version replaces that.
 	Version protocol.Vector
+	// Since is when the node that has the entry recorded this state and content, in Unix
+	// nanoseconds. It only dates kept versions. Zero means unknown, as from an older node.
+	Since int64
 
 	// These stay on this node.
 	Inode   uint64       // tells a rename from the removal of one of several equal files

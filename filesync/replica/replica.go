@@ -219,6 +219,20 @@ const (
 	Either                    // the application, or else a stranger or a crash; both versions stay
 )
 
+// Dated returns copies of the entries with Since set. A change of only the version or of the local
+// fields keeps the former time.
+func (r *Replica) Dated(entries []*Entry, now time.Time) []*Entry {
+	dated := make([]*Entry, len(entries))
+	for i, entry := range entries {
+		e, old := *entry, r.Get(entry.Name)
+		if e.Since = old.Since; e.State != old.State || !e.Equal(old.Content) {
+			e.Since = now.UnixNano()
+		}
+		dated[i] = &e
+	}
+	return dated
+}
+
 // Found returns the entry for content that a scan found on disk.
 func (r *Replica) Found(name string, c Content, by Author) *Entry {
 	old := r.Get(name)

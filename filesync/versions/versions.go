@@ -1,5 +1,6 @@
 // Package versions keeps what syncing replaces or removes in a folder, so that it can be restored.
-// A version of NAME is the plain file ORIGIN/NAME~TIME, with its owner, mode and time.
+// A version of NAME is the plain file ORIGIN/NAME~TIME, with its owner, mode and time. TIME is when
+// this node kept it. The suffix +SECONDS says how long before that the active node had replaced it.
 package versions
 
 import (
@@ -12,6 +13,7 @@ import (
 	"os"
 	"path"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -28,7 +30,7 @@ const (
 
 const (
 	timeFormat = "20060102-150405.000000000" // in UTC
-	maxBase    = 255 - len("~"+timeFormat)
+	maxBase    = 255 - len("~"+timeFormat+"+9223372036")
 	partial    = ".partial-"
 )
 
@@ -47,6 +49,7 @@ type Version struct {
 	Name   string // its name in the folder
 	Origin string
 	Kept   time.Time
+	Delay  time.Duration // how long before Kept the active node had replaced it
 	tree.Info
 }
 
@@ -65,17 +68,24 @@ func parse(id string) (v Version, ok bool) {
 	if i < 0 {
 		return v, false
 	}
-	at, err := time.Parse(timeFormat, rest[i+1:])
-	return Version{ID: id, Name: path.Clean(rest[:i]), Origin: origin, Kept: at}, err == nil
+	kept, suffix, _ := strings.Cut(rest[i+1:], "+")
+	at, timeErr := time.Parse(timeFormat, kept)
+	delay, err := time.ParseDuration(cmp.Or(suffix, "0") + "s")
+	return Version{ID: id, Name: path.Clean(rest[:i]), Origin: origin, Kept: at, Delay: delay}, timeErr == nil && err == nil
 }
 
 // Keep copies a name out of the folder and returns the ID of the copy. The copy is durable only
 // after Sync. It copies instead of moving, because the name must never be missing in the folder.
-// For the origin Touched it leaves out the data.
-func (s *Store) Keep(folder *tree.Dir, name, origin string) (string, error) {
+// For the origin Touched it leaves out the data. replaced is when the active node replaced the
+// content; zero means now.
+func (s *Store) Keep(folder *tree.Dir, name, origin string, replaced time.Time) (string, error) {
 	s.pruning.RLock()
 	defer s.pruning.RUnlock()
-	to := id(origin, name, time.Now())
+	now := time.Now()
+	to := id(origin, name, now)
+	if delay := now.Sub(replaced); !replaced.IsZero() && delay >= time.Second {
+		to += "+" + strconv.FormatInt(int64(delay/time.Second), 10)
+	}
 	if err := s.copy(folder, name, to, origin != Touched); err != nil {
 		return "", fmt.Errorf("keep the previous version: %w", err)
 	}
@@ -169,14 +179,12 @@ func (s *Store) List(match func(name string) bool) (list []Version, err error) {
 	return list, err
 }
 
-// walk visits everything in the store in reverse order of the names: files before their
-// directory, and the versions of a name from the newest to the oldest.
+// walk visits everything in the store, files before their directory.
 func walk(store *tree.Dir, dir string, visit func(id string) error) error {
 	entries, err := readDir(store, dir)
 	if tree.IsMissing(err) {
 		return nil
 	}
-	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(b.Name(), a.Name()) })
 	errs := []error{err}
 	for _, e := range entries {
 		id := path.Join(dir, e.Name())
@@ -226,6 +234,7 @@ func (s *Store) Prune(before time.Time, count int) error {
 		if len(list) <= count {
 			continue
 		}
+		slices.SortFunc(list, func(a, b Version) int { return b.Kept.Compare(a.Kept) })
 		for i := range list {
 			list[i].Info, _ = store.Stat(list[i].ID) // lifetime copes without an mtime
 		}
