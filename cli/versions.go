@@ -109,7 +109,7 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 	if len(chosen) == 0 {
 		return fmt.Errorf("there is no such version of %s; see 'understudy files versions %[1]s'", printable(path))
 	}
-	p, files := newProgress(c), 0
+	p, files := newProgress(c), map[cluster.FilePath]bool{}
 	err = p.run("restore "+printable(path)+" on "+on.Name, func() error {
 		for i, v := range chosen {
 			restored, err := m.peers.RestoreFile(c.Context, view.Nodes[v.Node], on, v, !at.IsZero() || v.Path == path)
@@ -117,12 +117,37 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 				return fmt.Errorf("restore %s: %w", printable(v.Path), err)
 			}
 			if restored && !v.Mode.IsDir() {
-				files++
+				files[v.Path] = true
 			}
 			p.Tick(fmt.Sprintf("%d of %d", i+1, len(chosen)))
 		}
 		return nil
 	})
-	fmt.Fprintf(out(c), "%s restored\n", cluster.Plural(files, "file"))
+	m.printOverwritten(c, on, path, all, files)
+	fmt.Fprintf(out(c), "%s restored\n", cluster.Plural(len(files), "file"))
 	return err
+}
+
+// printOverwritten names the restored files of which the active node has kept a new version.
+func (m *member) printOverwritten(c *urfave.Context, on cluster.Node, path cluster.FilePath, before []cluster.FileVersion, restored map[cluster.FilePath]bool) {
+	if len(restored) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(c.Context, time.Minute)
+	defer cancel()
+	after, err := m.peers.FileVersions(ctx, on, path)
+	if err != nil {
+		fmt.Fprintf(c.App.ErrWriter, "warning: cannot list the overwritten files: %v\n", err)
+	}
+	known := map[cluster.FilePath]bool{}
+	for _, v := range before {
+		if v.Node == on.Name {
+			known[v.ID] = true
+		}
+	}
+	for _, v := range after {
+		if restored[v.Path] && !known[v.ID] {
+			fmt.Fprintf(out(c), "overwrote %s\n", printable(v.Path))
+		}
+	}
 }
