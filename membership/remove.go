@@ -202,6 +202,11 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	if view.Leader.Node == n.Name {
 		return r.WaitFiles(ctx, n)
 	}
+	// The wait does not cover held files.
+	if report, _ := r.Peers.Report(ctx, view.Nodes[view.Leader.Node]); len(report.Files.Held) > 0 {
+		return fmt.Errorf("a removal from %s is held, and %s may have the only copy of those files. "+
+			"Run 'understudy files confirm %[1]s' or 'understudy files refuse %[1]s' first, or add --skip-files", report.Files.Held[0], n.Name)
+	}
 	return r.WaitFiles(ctx, n, view.Leader.Node)
 }
 

@@ -151,6 +151,7 @@ func massRemoval(t *testing.T, g *testCluster) {
 	}
 	remove()
 	g.waitForOutput(t, other, "understudy files refuse "+notesFolder, "events")
+	expect(t, g.cluster(t, s.Active, "nodes", "remove", other), 1, "is held, and "+other+" may have the only copy")
 	expect(t, g.files(t, other, "refuse", notesFolder), 0, "60 files")
 	u.waitOn(t, s.Active)
 	remove()
@@ -173,7 +174,7 @@ func restoreVersion(t *testing.T, g *testCluster) {
 		times = append(times, time.Now().Format(time.RFC3339Nano))
 	}
 	expect(t, g.files(t, active, "versions", path), 0, "5 B", "6 B", path)
-	expect(t, g.files(t, active, "restore", path, "--at", times[0]), 0, "1 file restored")
+	expect(t, g.files(t, active, "restore", path, "--at", times[0]), 0, "overwrote "+path+"\n1 file restored")
 	g.waitForFile(t, "report", "first", "node1", "node2", "node3")
 	expect(t, g.files(t, active, "restore", path), 0, "1 file restored")
 	g.waitForFile(t, "report", "third", "node1", "node2", "node3")
