@@ -28,8 +28,8 @@ type Step struct {
 	// Obsolete means that the active node has removed or replaced Old knowingly, and that this node
 	// lacks no file that may hold its data: a conflict copy, a rename or the result of a compaction.
 	Obsolete bool
-	// ReplacedAt is when the active node replaced Old, in Unix nanoseconds, or zero if that is
-	// unknown. A node that was offline follows much later.
+	// ReplacedAt is when Peer replaced Old, in Unix nanoseconds, or zero if that is unknown.
+	// A node that was offline follows much later.
 	ReplacedAt int64
 }
 
@@ -152,8 +152,8 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 		step = take(Follow, mine, o)
 		step.Obsolete = o.peer == active && mine.final() && o.includes(mine) && r.incoming[mine.identity()] == "" &&
 			(o.State == Present || !active.mayOvertake())
-		if o.peer == active && mine.final() && o.Since != 0 {
-			step.ReplacedAt = max(o.Since, mine.Since) // the active node's clock may be behind
+		if mine.final() && o.Since != 0 {
+			step.ReplacedAt = max(o.Since, mine.Since) // the peer's clock may be behind
 		}
 	case mine.State != Present || !active.Ready() || active.get(name).State != Absent:
 		return Step{}

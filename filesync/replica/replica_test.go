@@ -134,6 +134,28 @@ func TestWhichFilesAreObsolete(t *testing.T) {
 	}
 }
 
+func TestWhenAFileWasReplaced(t *testing.T) {
+	for name, c := range map[string]struct {
+		active             string
+		mine, theirs, want int64
+	}{
+		"from the active node":       {"b", 10, 20, 20},
+		"from another standby":       {"c", 10, 20, 20},
+		"the active node is unknown": {"", 10, 20, 20}, // as just after a partition
+		"from an older node":         {"b", 10, 0, 0},
+		"a clock that is behind":     {"b", 10, 5, 10},
+	} {
+		mine, theirs := fileAt(1, "mine"), fileAt(2, "theirs")
+		mine.Since, theirs.Since = c.mine, c.theirs
+		r := activeWithPeer(theirs)
+		r.SetActive(c.active)
+		r.Put(mine, time.Time{})
+		if step := r.Decide("x"); step.Action != Follow || step.ReplacedAt != c.want {
+			t.Errorf("%s: the step is %+v", name, step)
+		}
+	}
+}
+
 // The counter would wrap around, and the next upload would look as if every node had it.
 func TestARunnerCannotRaiseTheCounter(t *testing.T) {
 	r := activeWithPeer(&Entry{Name: "x"})
