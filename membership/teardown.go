@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/deadman"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
@@ -295,7 +296,8 @@ func sweep(h *node.Host) error {
 		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(),
 		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"), l.ConfigRevisions(), l.ConfigHelper(),
 		l.Jobs(), l.JobRunnerSocket(), l.Vitals(), l.MonitorSocket(), l.BootWaitOver(),
-		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), l.Lease(), l.Fence(), // the helper's socket is systemd's
+		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), // the helper's socket is systemd's
+		l.Lease(), deadman.Switch(l.Lease()).Spare(), l.Fence(),
 	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("delete %s: %w", old, err)

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/membership/discovery"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/deadman"
 )
 
 func main() { daemon.Main("handler-runner", run) }
@@ -22,6 +23,9 @@ func run(ctx context.Context, host *node.Host) error {
 	}
 	if err := host.SaveFence(); err != nil { // before the dead man's switch is armed
 		host.Log.Error("units to fence not saved; consul-watcher may fail to fence this node", "error", err)
+	}
+	if err := deadman.Switch(host.Layout.Lease()).Reserve(); err != nil {
+		host.Log.Error("no file for the dead man's switch; consul-watcher may fail to fence this node", "error", err)
 	}
 	a, err := open(host)
 	if err != nil {

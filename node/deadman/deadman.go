@@ -3,6 +3,7 @@
 package deadman
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -17,7 +18,7 @@ import (
 )
 
 // Switch is the path of the file that both processes share. Put it on a tmpfs such as /run, because
-// its content is meaningless after a reboot.
+// its content is meaningless after a reboot. The switch is armed while the path exists.
 type Switch string
 
 // Watch checks the switch at the deadline, and at least every pollInterval. It retries a failed
@@ -30,26 +31,52 @@ const (
 // size is the length of the file, which holds the deadline in nanoseconds since boot.
 const size = 8
 
+// Spare is the path of the file while the switch is not armed.
+func (s Switch) Spare() string { return string(s) + ".spare" }
+
+// Reserve creates the file, without arming the switch. Hold then works on a full tmpfs.
+func (s Switch) Reserve() error {
+	for _, path := range []string{string(s), s.Spare()} {
+		if file, err := os.Stat(path); err == nil && file.Size() == size {
+			return nil
+		}
+	}
+	if err := overwrite(s.Spare(), os.O_CREATE, 0); err != nil {
+		return fmt.Errorf("reserve the switch: %w", err)
+	}
+	return nil
+}
+
 // Hold sets the deadline. It is cheap enough to call often.
 func (s Switch) Hold(until time.Time) error {
 	deadline, err := ToBootTime(until)
 	if err != nil {
 		return err
 	}
-	text := binary.BigEndian.AppendUint64(nil, uint64(deadline))
-	temp := string(s) + ".new"
-	if err := os.WriteFile(temp, text, 0o600); err != nil {
-		return fmt.Errorf("hold the switch: %w", err)
+	if err = overwrite(string(s), 0, deadline); errors.Is(err, fs.ErrNotExist) {
+		if err = overwrite(s.Spare(), os.O_CREATE, deadline); err == nil {
+			err = os.Rename(s.Spare(), string(s))
+		}
 	}
-	if err := os.Rename(temp, string(s)); err != nil {
+	if err != nil {
 		return fmt.Errorf("hold the switch: %w", err)
 	}
 	return nil
 }
 
-// Release disarms the switch. It is idempotent.
+// overwrite does not truncate the file, which would free its block.
+func overwrite(path string, flag int, deadline time.Duration) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|flag, 0o600)
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(binary.BigEndian.AppendUint64(nil, uint64(deadline)))
+	return errors.Join(err, f.Close())
+}
+
+// Release disarms the switch, and keeps the file for the next Hold. It is idempotent.
 func (s Switch) Release() error {
-	if err := os.Remove(string(s)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := os.Rename(string(s), s.Spare()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("release the switch: %w", err)
 	}
 	return nil
@@ -78,7 +105,12 @@ func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context
 
 // Deadline returns the deadline as the time since boot, and whether the switch is armed.
 func (s Switch) Deadline() (until time.Duration, held bool, err error) {
+	// A read during a write may mix two deadlines, so two reads must agree.
 	text, err := os.ReadFile(string(s))
+	for before := []byte(nil); err == nil && !bytes.Equal(text, before); {
+		before = text
+		text, err = os.ReadFile(string(s))
+	}
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, false, nil
 	}

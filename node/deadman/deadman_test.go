@@ -3,7 +3,10 @@ package deadman_test
 import (
 	"context"
 	"errors"
+	"fmt"
+	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 	"time"
 
@@ -79,5 +82,46 @@ func quiet(t *testing.T, calls <-chan time.Time) {
 	case <-calls:
 		t.Error("the switch fired although it was armed in time or released")
 	case <-time.After(300 * time.Millisecond):
+	}
+}
+
+// Other programs share /run, and can use up its blocks and its inodes.
+func TestWorksOnAFullFileSystem(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	s := newSwitch(t)
+	dir := filepath.Dir(string(s))
+	must(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=256k,nr_inodes=16"))
+	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
+	must(t, s.Reserve())
+	for round := range 2 {
+		for i := range 16 {
+			_ = os.WriteFile(filepath.Join(dir, fmt.Sprint(round, "-", i)), make([]byte, 256<<10), 0o600)
+		}
+		var last time.Duration
+		for _, d := range []time.Duration{time.Minute, time.Hour} {
+			must(t, s.Hold(time.Now().Add(d)))
+			must(t, s.Reserve()) // as after a restart
+			until, held, err := s.Deadline()
+			if err != nil || !held || until < last+time.Minute/2 {
+				t.Fatalf("deadline %s after %s, held %t: %v", until, last, held, err)
+			}
+			last = until
+		}
+		must(t, s.Release())
+		must(t, s.Reserve())
+		// A watcher of the former version takes any file for an armed switch.
+		if _, err := os.Stat(string(s)); !errors.Is(err, os.ErrNotExist) {
+			t.Fatalf("the file of a released switch: %v", err)
+		}
+	}
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
 }
