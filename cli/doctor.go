@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"syscall"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -71,6 +72,7 @@ func examine(c *urfave.Context) []finding {
 	}
 	if h.Record.Member && !h.Record.Removed {
 		findings = append(findings, outcome("this host's daemons run", checkDaemons(c.Context, h))...)
+		findings = append(findings, checkRunDir(h.Layout.Run)...)
 		findings = append(findings, outcome("systemd does not start the application by itself", membership.CheckUnits(c.Context, h))...)
 		findings = append(findings, checkDependencies(c.Context, h)...)
 		findings = append(findings, judgeLandlock(h, command.HasLandlock())...)
@@ -127,6 +129,19 @@ func judgePings(hosts []netip.Addr, reached cluster.Tri) []finding {
 		}}
 	}
 	return nil
+}
+
+// checkRunDir returns a finding if the daemons cannot write their reports to dir.
+func checkRunDir(dir string) []finding {
+	var fs syscall.Statfs_t
+	if syscall.Statfs(dir, &fs) != nil || (fs.Blocks == 0 || fs.Bavail > 0) && (fs.Files == 0 || fs.Ffree > 0) { // zero means no limit
+		return nil
+	}
+	return []finding{{
+		Result: string(health.Critical),
+		Text:   "the file system of " + dir + " is full, so this host's daemons cannot write their reports and seem not to run",
+		Remedy: "Free some space there. 'du -x /run' shows what uses it.",
+	}}
 }
 
 // judgeLandlock returns a finding for a host that backs up folders.

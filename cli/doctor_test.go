@@ -2,7 +2,10 @@ package cli
 
 import (
 	"net/netip"
+	"os"
+	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -21,6 +24,26 @@ func TestDoctorJudgesPings(t *testing.T) {
 		printFindings(&out, judgePings([]netip.Addr{netip.MustParseAddr("10.0.0.1")}, reached))
 		if got, _, _ := strings.Cut(strings.TrimSpace(out.String()), ","); got != want {
 			t.Errorf("%v: got %q, want %q", reached, got, want)
+		}
+	}
+}
+
+func TestDoctorNamesAFullRunDirectory(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	for options, want := range map[string]int{"size=1m": 0, "size=0,nr_inodes=0": 0, "size=4k": 1, "nr_inodes=2": 1} {
+		dir := t.TempDir()
+		if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, options); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
+		if err := os.WriteFile(filepath.Join(dir, "file"), []byte("x"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if got := checkRunDir(dir); len(got) != want {
+			t.Errorf("%s: got %v, want %d findings", options, got, want)
 		}
 	}
 }
