@@ -113,3 +113,14 @@ func readAll(t *testing.T, patterns ...string) map[string]string {
 	}
 	return texts
 }
+
+// "rm -rf /tmp/*" on the host deletes a unit's private /tmp, and the unit gets no new one.
+func TestSocketsOutliveACleaningOfTmp(t *testing.T) {
+	own := regexp.MustCompile(`\nTemporaryFileSystem=(/run/[^:]+):.*\nEnvironment=TMPDIR=(.*)\n`)
+	for _, name := range []string{"understudy-postgres-helper.service", "understudy-backup-runner.service"} {
+		text, err := Unit(name)
+		if found := own.FindStringSubmatch(text); found == nil || found[1] != found[2] {
+			t.Errorf("%s: TMPDIR is not a file system of its own: %v", name, err)
+		}
+	}
+}

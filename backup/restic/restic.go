@@ -60,6 +60,10 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	}
 	op.Argv = slices.Concat([]string{Program}, op.Argv)
 	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD_FILE=/proc/self/fd/0", "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
+	// restic writes its packs to TMPDIR. "rm -rf /tmp/*" on the host deletes a unit's private /tmp.
+	if _, err := os.Stat(r.CacheDir); err == nil {
+		op.Env = append(op.Env, "TMPDIR="+r.CacheDir)
+	}
 	// With a capability, other processes of the same user cannot read its memory or its open files.
 	op.Capabilities = append(op.Capabilities, unix.CAP_DAC_READ_SEARCH)
 	out, err := r.User.Run(ctx, op)
@@ -176,8 +180,8 @@ func repeatIfReplaced(file string, run func() error) error {
 	}
 }
 
-// hostFiles are what restic needs to start, to reach S3 and to name owners. It writes its packs to
-// /tmp, which is private in backup-runner's unit.
+// hostFiles are what restic needs to start, to reach S3 and to name owners. Without a cache, it
+// writes its packs to /tmp, which is private in backup-runner's unit.
 var hostFiles = []string{Program, "/lib", "/lib64", "/usr/lib", "/etc/ld.so.cache", "/tmp",
 	"/etc/nsswitch.conf", "/etc/passwd", "/etc/group", "/etc/hosts", "/etc/host.conf", "/etc/gai.conf",
 	"/etc/resolv.conf", "/etc/ssl/certs"}
