@@ -239,7 +239,7 @@ func TestTheFolderItselfIsRemoved(t *testing.T) {
 	a.sendTo(b)
 	want := a.contents()
 	must(t, os.RemoveAll(a.path(".")))
-	a.fails("touch " + a.path(".stfolder/data"))
+	a.fails("cp -nT /dev/null " + a.path(".stfolder/data"))
 	must(t, os.MkdirAll(a.path(".stfolder"), 0o755))
 	must(t, os.WriteFile(a.path(".stfolder/data"), nil, 0o644))
 	allHave(t, want, a, b)

@@ -160,7 +160,7 @@ func TestRestoreNeedsItsFolders(t *testing.T) {
 	marker := filepath.Join(folder, folders.Marker(id))
 
 	report(cluster.FilesReport{Complete: cluster.Yes})
-	check("touch " + marker)
+	check("cp -nT /dev/null " + marker)
 	must(t, errors.Join(os.MkdirAll(filepath.Dir(marker), 0o755), os.WriteFile(marker, nil, 0o644), os.Remove(j.Layout.Files())))
 	check("start understudy-file-sync on b")
 	report(cluster.FilesReport{Broken: true, Problem: "read-only file system"})
