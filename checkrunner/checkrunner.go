@@ -39,8 +39,8 @@ type Views interface {
 type Database interface {
 	// Ping only connects to the server's port.
 	Ping(ctx context.Context) error
-	// Select1 runs the query "select 1".
-	Select1(ctx context.Context) error
+	// Query runs an empty query.
+	Query(ctx context.Context) error
 	// Role returns the server's current replication role.
 	Role(ctx context.Context) (Role, error)
 	// Hold opens an idle connection. It returns as soon as that fails or the connection is lost.

@@ -119,7 +119,7 @@ func (d *database) Ping(context.Context) error {
 	return d.refuse
 }
 
-func (d *database) Select1(ctx context.Context) error { return d.probe(ctx) }
+func (d *database) Query(ctx context.Context) error { return d.probe(ctx) }
 
 func (d *database) Role(ctx context.Context) (Role, error) {
 	err := d.probe(ctx)

@@ -146,7 +146,7 @@ func TestFrozenServer(t *testing.T) {
 		b.units.mu.Unlock()
 		advance(ttl/3 + 1100*time.Millisecond)
 		posts := b.agent.since(cluster.CheckAnswer, 10*time.Second+1)
-		if len(posts) == 0 || posts[len(posts)-1].ok || posts[len(posts)-1].output != "does not answer select 1: no answer in time" {
+		if len(posts) == 0 || posts[len(posts)-1].ok || posts[len(posts)-1].output != "does not answer a query: no answer in time" {
 			t.Errorf("answer: %v", posts)
 		}
 		advance(10 * time.Second)

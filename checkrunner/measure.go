@@ -36,10 +36,10 @@ func (r *runner) port(ctx context.Context) finding {
 }
 
 func (r *runner) answer(ctx context.Context) finding {
-	if err := r.Database.Select1(ctx); err != nil {
-		return finding{bad, "does not answer select 1: " + shortError(ctx, err)}
+	if err := r.Database.Query(ctx); err != nil {
+		return finding{bad, "does not answer a query: " + shortError(ctx, err)}
 	}
-	return finding{good, "answers select 1"}
+	return finding{good, "answers queries"}
 }
 
 func (r *runner) role(ctx context.Context) finding {

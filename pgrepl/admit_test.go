@@ -179,7 +179,7 @@ func TestStartsWithoutKey(t *testing.T) {
 	must(t, a.Access.DeleteKey())
 	must(t, a.Access.DeleteKey())
 	a.boot(t)
-	must(t, a.Monitor.Select1(ctxOf(t)))
+	must(t, a.Monitor.Query(ctxOf(t)))
 }
 
 // Once SetQuorum returns, no commit is acknowledged by fewer standbys than the new quorum.

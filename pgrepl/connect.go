@@ -21,6 +21,7 @@ type sessions struct {
 	cfg *Config
 
 	pool  pool // admin connections over the socket
+	check pool // the same, for Monitor.Query alone
 	ident pool // replication connections, for IDENTIFY_SYSTEM
 }
 
@@ -171,5 +172,6 @@ func (s *sessions) execInTx(ctx context.Context, statements ...string) error {
 // drain closes the idle connections.
 func (s *sessions) drain() {
 	s.pool.drain()
+	s.check.drain()
 	s.ident.drain()
 }

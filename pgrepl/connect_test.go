@@ -16,7 +16,7 @@ func TestDroppedDatabaseIsNamed(t *testing.T) {
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	a.sqlIn(t, "template1", "drop database postgres with (force)")
 	const want = "the database postgres is missing"
-	if err := a.Monitor.Select1(ctxOf(t)); err == nil || !strings.Contains(err.Error(), want) {
+	if err := a.Monitor.Query(ctxOf(t)); err == nil || !strings.Contains(err.Error(), want) {
 		t.Errorf("got %v, want %q", err, want)
 	}
 }

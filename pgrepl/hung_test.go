@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -21,17 +23,46 @@ func TestFrozenPostmasterFailsTheCheck(t *testing.T) {
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	pgrepl.LogInEvery(a.Monitor, 500*time.Millisecond)
-	must(t, a.Monitor.Select1(ctx))
+	must(t, a.Monitor.Query(ctx))
 	pid := a.PID()
 	must(t, syscall.Kill(pid, syscall.SIGSTOP))
 	defer func() { _ = syscall.Kill(pid, syscall.SIGCONT) }()
 	var err error
-	must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) { err = a.Monitor.Select1(ctx); return err != nil, nil }))
+	must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) { err = a.Monitor.Query(ctx); return err != nil, nil }))
 	if !strings.Contains(err.Error(), "admits no new session") {
 		t.Errorf("got %v", err)
 	}
 	must(t, syscall.Kill(pid, syscall.SIGCONT))
-	must(t, wait.Retry(ctx, 50*time.Millisecond, func() error { return a.Monitor.Select1(ctx) }))
+	must(t, wait.Retry(ctx, 50*time.Millisecond, func() error { return a.Monitor.Query(ctx) }))
+}
+
+// A failover does not cure a lock on a catalog: the standbys have replayed it, and would keep it.
+func TestLockedCatalogPassesTheCheck(t *testing.T) {
+	t.Parallel()
+	for _, catalogs := range []string{"pg_authid", "pg_class, pg_type, pg_attribute"} {
+		t.Run(catalogs, func(t *testing.T) {
+			t.Parallel()
+			ctx := ctxOf(t)
+			a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+			const interval = 200 * time.Millisecond
+			pgrepl.LogInEvery(a.Monitor, interval)
+			must(t, a.Monitor.Query(ctx))
+			c, err := pgx.Connect(ctx, a.DSN())
+			must(t, err)
+			defer c.Close(ctx)
+			for _, sql := range []string{"vacuum full " + catalogs, "begin; lock " + catalogs} { // the first empties the caches
+				_, err = c.Exec(ctx, sql)
+				must(t, err)
+			}
+			for range 12 { // more than maxFailedLogins
+				try, cancel := context.WithTimeout(ctx, interval)
+				a.Monitor.Observe(try) // loses its session
+				<-try.Done()
+				cancel()
+				must(t, a.Monitor.Query(ctx))
+			}
+		})
+	}
 }
 
 // Elections repeat Detach with a short timeout. If each try began a new change, none would ever end
@@ -40,7 +71,8 @@ func TestRepeatedChangeIsWrittenOnce(t *testing.T) {
 	t.Parallel()
 	_, b := newPair(t, "127.10.2.11", "127.10.2.12")
 	before, err := pgrepl.Generation(b.Server)
-	must(t, errors.Join(err, b.Monitor.Select1(ctxOf(t))))
+	must(t, err)
+	b.Monitor.Observe(ctxOf(t)) // leaves a session in the pool
 	pid := b.PID()
 	must(t, syscall.Kill(pid, syscall.SIGSTOP))
 	defer func() { _ = syscall.Kill(pid, syscall.SIGCONT) }()

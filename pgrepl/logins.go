@@ -2,7 +2,9 @@ package pgrepl
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 )
@@ -26,12 +28,12 @@ type loginWatch struct {
 }
 
 // check starts a login in the background if one is due. It fails if the last ones have failed.
-func (w *loginWatch) check(s *sessions) error {
+func (w *loginWatch) check(s *sessions, loginsWait func(context.Context) (bool, error)) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if now := time.Now(); now.After(w.next) {
 		w.next = now.Add(w.interval)
-		go w.login(s)
+		go w.login(s, loginsWait)
 	}
 	if w.failures < maxFailedLogins {
 		return nil
@@ -39,16 +41,22 @@ func (w *loginWatch) check(s *sessions) error {
 	return fmt.Errorf("the server admits no new session: %v", w.err) //nolint:errorlint // the cause must not hide this text
 }
 
-func (w *loginWatch) login(s *sessions) {
+func (w *loginWatch) login(s *sessions, loginsWait func(context.Context) (bool, error)) {
 	ctx, cancel := context.WithTimeout(context.Background(), w.interval)
 	defer cancel()
 	c, err := s.connect(ctx)
 	if err == nil {
 		discard(c)
 	}
+	isLocked := false
+	if errors.Is(err, context.DeadlineExceeded) {
+		ask, cancel := context.WithTimeout(context.Background(), connectTimeout)
+		defer cancel()
+		isLocked, _ = loginsWait(ask) // without an answer, the failure counts
+	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.failures, w.err = w.failures+1, err; err == nil || isFull(err) {
+	if w.failures, w.err = w.failures+1, err; err == nil || isFull(err) || isLocked {
 		w.failures = 0
 	}
 }
@@ -58,4 +66,15 @@ func (w *loginWatch) forget() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.failures = 0
+}
+
+// LoginsWait reports whether a login over the local socket waits for a lock, which can only be one
+// on a catalog. It reads the titles of the server's processes, because pg_locks would wait too.
+func (d *DataDir) LoginsWait(context.Context) (bool, error) {
+	for _, title := range d.children() {
+		if strings.HasSuffix(title, " [local] authentication waiting") || strings.HasSuffix(title, " [local] startup waiting") {
+			return true, nil
+		}
+	}
+	return false, nil
 }

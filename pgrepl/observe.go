@@ -20,6 +20,10 @@ import (
 
 // Monitor observes the server and changes nothing.
 type Monitor struct {
+	// LoginsWait is DataDir.LoginsWait. A process that cannot see the server's processes must
+	// replace it before it calls Query.
+	LoginsWait func(context.Context) (bool, error)
+
 	cfg      *Config
 	sessions *sessions
 	data     *DataDir
@@ -174,15 +178,18 @@ func (m *Monitor) Ping(ctx context.Context) error {
 	return c.Close()
 }
 
-// Select1 checks that the server answers a trivial query, and that it has admitted a new session
+// Query checks that the server answers an empty query, and that it has admitted a new session
 // lately. Call it regularly.
-func (m *Monitor) Select1(ctx context.Context) (err error) {
-	defer wrap(&err, "select 1")
-	if err := m.sessions.sql(ctx, "select 1"); err != nil {
+//
+// A lock on a catalog must not fail it, because the standbys replay that lock, and would keep it
+// after a failover. Such a lock blocks logins and even "select 1". So the query is empty, and has a
+// session that no other call can lose by a timeout.
+func (m *Monitor) Query(ctx context.Context) error {
+	if err := m.sessions.check.with(ctx, func(c *pgx.Conn) error { return c.Ping(ctx) }); err != nil {
 		m.logins.forget()
 		return err
 	}
-	return m.logins.check(m.sessions)
+	return m.logins.check(m.sessions, m.LoginsWait)
 }
 
 // Hold opens a session and blocks until it ends, because the postmaster or its own backend exits.

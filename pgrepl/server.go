@@ -281,11 +281,13 @@ func assemble(c Config, user *systemUser) *Server {
 	cfg := &s.Config
 	s.sessions = &sessions{cfg: cfg}
 	s.sessions.pool.connect = s.sessions.connect
+	s.sessions.check.connect = s.sessions.connect
 	s.sessions.ident.connect = s.sessions.connectReplication
 	s.Data = &DataDir{cfg: cfg, user: user}
 	s.Settings = &Settings{cfg: cfg, user: user, sessions: s.sessions, data: s.Data}
 	s.Access = &Access{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
-	s.Monitor = &Monitor{cfg: cfg, sessions: s.sessions, data: s.Data, access: s.Access, logins: loginWatch{interval: loginInterval}}
+	s.Monitor = &Monitor{LoginsWait: s.Data.LoginsWait, cfg: cfg, sessions: s.sessions, data: s.Data, access: s.Access,
+		logins: loginWatch{interval: loginInterval}}
 	s.Replication = &Replication{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
 	s.Copier = &Copier{cfg: cfg, user: user, data: s.Data, settings: s.Settings}
 	s.Divergence = &Divergence{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, access: s.Access}

@@ -28,7 +28,7 @@ func TestObserveDistinguishesStates(t *testing.T) {
 		t.Errorf("up: %+v", o)
 	}
 	must(t, a.Monitor.Ping(ctx))
-	must(t, a.Monitor.Select1(ctx))
+	must(t, a.Monitor.Query(ctx))
 
 	a.Freeze(t)
 	short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
@@ -43,8 +43,8 @@ func TestObserveDistinguishesStates(t *testing.T) {
 	if o := a.Monitor.Observe(ctx); o.State != pgrepl.StateDown || o.Primary != cluster.Unknown {
 		t.Errorf("killed: %+v", o)
 	}
-	if err := a.Monitor.Select1(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
-		t.Errorf("select 1: %v", err)
+	if err := a.Monitor.Query(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+		t.Errorf("query: %v", err)
 	}
 	if err := a.Monitor.Ping(ctx); err == nil {
 		t.Error("Ping succeeded on a killed server")

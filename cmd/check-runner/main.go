@@ -44,6 +44,7 @@ func run(ctx context.Context, host *node.Host) error {
 			return err
 		}
 		defer pg.Close()
+		pg.Monitor.LoginsWait = host.Helper().LoginsWait // our unit hides the processes of other users
 		o.Database = postgres{pg.Monitor}
 	}
 	return checkrunner.Run(ctx, o)

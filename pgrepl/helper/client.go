@@ -244,6 +244,11 @@ func (c *Client) CheckCollations(ctx context.Context) (string, error) {
 	return call[string](ctx, c, "check-collations", none{}, quiet)
 }
 
+// LoginsWait reports whether a login waits for a lock on a catalog.
+func (c *Client) LoginsWait(ctx context.Context) (bool, error) {
+	return call[bool](ctx, c, "logins-wait", none{}, quiet)
+}
+
 // FinalPosition returns the end of WAL of a server that was shut down cleanly.
 func (c *Client) FinalPosition(ctx context.Context) (wal.Position, error) {
 	data, err := call[pgrepl.ControlData](ctx, c, "control-data", none{}, quiet)

@@ -96,6 +96,7 @@ func (s *Server) verbs() map[string]verb {
 			return pg.Data.StopServer(ctx, timeout)
 		}),
 		"checksums":        returning(pg.Backups.Checksums),
+		"logins-wait":      returning(pg.Data.LoginsWait),
 		"check-collations": returning(pg.Monitor.CheckCollations),
 
 		"history": with(func(ctx context.Context, tl wal.Timeline, _ func(string)) (any, error) {
