@@ -27,10 +27,11 @@ type leadership struct {
 	isLeader  bool      // the local Consul server is the Raft leader
 	active    bool      // this node is active and open to clients
 	standby   bool      // this node is a manager, and another one is active and open
+	lacksLink bool      // this node is a manager, and reaches fewer voters than a witness
 	since     time.Time // when the Raft leader or the active node last changed
 	others    []string  // managers that answer and lack none of this node's links, sorted
 	witnesses []string  // likewise
-	taker     string    // a voter that reaches more voters than the Raft leader
+	taker     string    // this node, if it reaches more voters than the Raft leader
 	moves     moves
 }
 
@@ -70,7 +71,7 @@ func (l leadership) target(now time.Time, calm time.Duration) string {
 	case !l.isLeader:
 	case l.active:
 		targets = slices.Concat(l.witnesses, l.others)
-	case l.standby:
+	case l.standby, l.lacksLink:
 		targets = l.witnesses
 	}
 	if len(targets) == 0 || now.Sub(l.since) < calm {
@@ -117,7 +118,6 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		moves:    w.moves,
 	}
 	fewerSince := map[string]time.Time{}
-	better := "" // a witness that reaches more voters than this node
 	for _, n := range answering {
 		missesVoter, reachesFewer := compareLinks(w.Node, answering, w.reaches[n.Name])
 		if reachesFewer && w.isManager() {
@@ -128,7 +128,7 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		case n.Kind == cluster.Witness:
 			l.witnesses = append(l.witnesses, n.Name)
 			if len(w.reaches[n.Name]) > 1+len(answering) && w.isManager() {
-				fewerSince[w.Node], better = cmp.Or(w.fewerSince[w.Node], now), n.Name
+				fewerSince[w.Node] = cmp.Or(w.fewerSince[w.Node], now)
 			}
 		default:
 			l.others = append(l.others, n.Name)
@@ -136,9 +136,8 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	}
 	w.fewerSince = fewerSince
 	if since, reachesFewer := fewerSince[w.raft.node]; reachesFewer && now.Sub(since) >= o.Stretch(linkBrokenFor) {
-		l.taker = w.Node
-		if w.raft.node == w.Node {
-			l.taker = better
+		if l.lacksLink = w.raft.node == w.Node; !l.lacksLink {
+			l.taker = w.Node
 		}
 	}
 	to = l.target(now, o.Stretch(calmFor))
