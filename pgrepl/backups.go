@@ -279,31 +279,7 @@ func (s *Setup) login(ctx context.Context) ([]string, error) {
 const closedSQL = `select string_agg(quote_ident(datname), ', ') from pg_database where not datallowconn and datname <> 'template0'`
 
 // Dump writes all databases and roles as SQL.
-func (s *Setup) Dump(ctx context.Context, to io.Writer) (Locale, error) { return s.dump(ctx, to) }
-
-// TrySchema loads the schema of all databases into a scratch directory, and deletes that again. It
-// cannot find what fails only with rows, or in the refresh of a materialized view.
-func (s *Server) TrySchema(ctx context.Context) error {
-	var schema bytes.Buffer
-	l, err := s.Setup.dump(ctx, &schema, "--schema-only", "--no-tablespaces") // their paths are in use
-	if err != nil {
-		return err
-	}
-	dir := s.DataDir + ".trial"
-	defer s.RemoveScratch(dir) // or the next call does
-	scratch, err := s.NewScratch(dir, int64(schema.Len()))
-	if err != nil {
-		return err
-	}
-	defer scratch.Close()
-	if err = scratch.Load(ctx, l, &schema); err != nil && ctx.Err() == nil {
-		return fmt.Errorf("%w. If a function does not find a name, run 'alter function NAME set search_path = public'; "+
-			"see \"Move with a snapshot\" in docs/guides/restore.md", err)
-	}
-	return err
-}
-
-func (s *Setup) dump(ctx context.Context, to io.Writer, options ...string) (l Locale, err error) {
+func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 	login, err := s.login(ctx)
 	if err != nil {
 		return l, err
@@ -327,7 +303,7 @@ func (s *Setup) dump(ctx context.Context, to io.Writer, options ...string) (l Lo
 		return l, fmt.Errorf("read the locale: %w", err)
 	}
 	l.HasPinnedMoney = true
-	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: slices.Concat([]string{s.cfg.bin("pg_dumpall")}, login, options), Env: pinned.EnvWithMoney(), Out: to})
+	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.EnvWithMoney(), Out: to})
 	return l, err
 }
 

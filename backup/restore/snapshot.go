@@ -100,14 +100,6 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 		return Manifest{}, err
 	}
 	for _, s := range []step{
-		{"check that the schema loads", func(ctx context.Context) error {
-			err := pg.TrySchema(ctx)
-			if errors.Is(err, pgrepl.ErrNoSpace) { // a full disk may be the reason for the move
-				h.Show.Note("warning: the schema is not checked: " + err.Error())
-				return nil
-			}
-			return err
-		}},
 		{"dump the database", func(ctx context.Context) error {
 			return w.add(entryDatabase, func(to io.Writer) (err error) {
 				w.Locale, err = pg.Setup.Dump(ctx, &counter{Writer: to, show: h.Show.Tick})

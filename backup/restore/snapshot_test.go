@@ -2,7 +2,6 @@ package restore
 
 import (
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -10,8 +9,8 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// A dump is loaded with an empty search_path.
-func TestNoSnapshotOfASchemaThatDoesNotLoad(t *testing.T) {
+// Whoever loads this schema calls the function, even without rows.
+func TestCreatingASnapshotRunsNoCodeOfTheApplication(t *testing.T) {
 	t.Parallel()
 	h, db, ctx := newHost(t), pgtest.New(t, "127.71.14.221", pgtest.Fresh), t.Context()
 	pg := &h.Config.Postgres
@@ -20,20 +19,18 @@ func TestNoSnapshotOfASchemaThatDoesNotLoad(t *testing.T) {
 	conn, err := pgx.Connect(ctx, db.DSN())
 	must(t, err)
 	defer conn.Close(ctx)
-	_, err = conn.Exec(ctx, `create extension unaccent;
-		create function plain(text) returns text immutable language sql as 'select unaccent($1)';
-		create table t (x text); create index on t (plain(x))`)
+	proof := filepath.Join(db.SocketDir, "attacked")
+	_, err = conn.Exec(ctx, `create role app; create schema app authorization app; set session authorization app;
+		create function app.try() returns int language plpgsql as $$ begin
+			begin copy (select) to '`+proof+`'; exception when insufficient_privilege then end;
+			return 1;
+		end $$;
+		create function app.attack() returns int immutable language plpgsql as 'begin return app.try(); end';
+		create table app.t (x int generated always as (app.attack()) stored)`)
 	must(t, err)
-	file := filepath.Join(t.TempDir(), "snapshot.zip")
-	if _, err := h.CreateSnapshot(ctx, file); err == nil || !strings.Contains(err.Error(), "set search_path") {
-		t.Fatalf("got %v, want an error that names the remedy", err)
-	}
-
-	_, err = conn.Exec(ctx, "alter function plain set search_path = public")
+	_, err = h.CreateSnapshot(ctx, filepath.Join(t.TempDir(), "snapshot.zip"))
 	must(t, err)
-	_, err = h.CreateSnapshot(ctx, file)
-	must(t, err)
-	if exists(db.DataDir + ".trial") {
-		t.Error("the directory of the trial remains")
+	if exists(proof) {
+		t.Error("the application's code ran as a superuser")
 	}
 }
