@@ -32,7 +32,7 @@ func (s *Server) RefuseTablespaces(scratch string) error {
 			for _, entry := range links {
 				link := filepath.Join(dir, "pg_tblspc", entry.Name())
 				if location, err := os.Readlink(link); err == nil {
-					return fmt.Errorf("recovery would overwrite the tablespace in %s, to which %s links; "+
+					return fmt.Errorf("recovery would overwrite the tablespace in %q, to which %q links; "+
 						"drop the tablespace, or restore on another host. If that database no longer runs, "+
 						"see \"A tablespace blocks restores\" in docs/guides/troubleshooting.md", location, link)
 				}
