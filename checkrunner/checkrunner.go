@@ -39,7 +39,7 @@ type Views interface {
 type Database interface {
 	// Ping only connects to the server's port.
 	Ping(ctx context.Context) error
-	// Query runs an empty query.
+	// Query runs an empty select.
 	Query(ctx context.Context) error
 	// Role returns the server's current replication role.
 	Role(ctx context.Context) (Role, error)

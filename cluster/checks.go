@@ -14,7 +14,7 @@ const NoResult = "no result"
 // The checks of a node, in addition to Consul's serfHealth.
 const (
 	CheckPort      Check = "postgres-port"   // PostgreSQL accepts connections
-	CheckAnswer    Check = "postgres-answer" // it answers an empty query
+	CheckAnswer    Check = "postgres-answer" // it answers an empty select
 	CheckRole      Check = "postgres-role"   // it is the primary, or follows the active node
 	CheckStorage   Check = "storage"         // the database's disk is writable and has space
 	CheckServices  Check = "services"        // the units of this node's role run and pass their checks

@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // useAllConnections opens sessions as a superuser until the server refuses one.
@@ -52,4 +53,13 @@ func TestFailoverWithoutFreeConnections(t *testing.T) {
 	must(t, a.Copier.Clone(ctx, b.upstream(), nil))
 	a.boot(t)
 	a.waitStreaming(t)
+}
+
+// After a restart of check-runner, understudy's other sessions can take the last connections.
+func TestFullServerPassesTheCheck(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.Monitor.Observe(ctxOf(t)) // leaves a session in the pool
+	a.useAllConnections(t)
+	must(t, a.Monitor.Query(ctxOf(t)))
 }

@@ -178,14 +178,20 @@ func (m *Monitor) Ping(ctx context.Context) error {
 	return c.Close()
 }
 
-// Query checks that the server answers an empty query, and that it has admitted a new session
+// Query checks that the server answers an empty select, and that it has admitted a new session
 // lately. Call it regularly.
 //
 // A lock on a catalog must not fail it, because the standbys replay that lock, and would keep it
-// after a failover. Such a lock blocks logins and even "select 1". So the query is empty, and has a
-// session that no other call can lose by a timeout.
+// after a failover. Such a lock blocks logins and even "select 1". So the query has no column, and
+// has a session that no other call can lose by a timeout. It still takes a snapshot, and so hangs
+// when all other queries do.
 func (m *Monitor) Query(ctx context.Context) error {
-	if err := m.sessions.check.with(ctx, func(c *pgx.Conn) error { return c.Ping(ctx) }); err != nil {
+	const query = "select"
+	err := m.sessions.check.with(ctx, func(c *pgx.Conn) error { return c.PgConn().Exec(ctx, query).Close() })
+	if isFull(err) { // our other sessions may have taken the last connections
+		err = m.sessions.sql(ctx, query)
+	}
+	if err != nil {
 		m.logins.forget()
 		return err
 	}
