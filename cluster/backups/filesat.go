@@ -52,7 +52,7 @@ func VersionsReach(v cluster.View, since, now time.Time) bool {
 func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cluster.FileVersion, inDoubt []cluster.FilePath) {
 	known, existed := contentsOf(at, before, after, versions), mayHaveExisted(at, after, versions.Kept)
 	maps.Copy(existed, olderDirs(at, after))
-	chosen := map[cluster.FilePath]cluster.FileVersion{}
+	chosen, touched := map[cluster.FilePath]cluster.FileVersion{}, lastTouched(at, versions.Kept)
 	for _, name := range slices.Sorted(maps.Keys(known)) { // a directory comes before its content
 		all := slices.DeleteFunc(slices.Clone(known[name]), func(c *content) bool { return c.gone && !c.isSeenLater() })
 		if len(all) == 0 {
@@ -64,14 +64,45 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 		if onlyLater && inFolder && versions.Reach && !existed[name] {
 			continue
 		}
+		if !best.Mode.IsDir() && !isCertain(best, all) {
+			inDoubt = append(inDoubt, name)
+			best = lastWritten(best, known[name], touched[name])
+		}
 		if !onlyLater || inFolder && !isBelowFile(name, chosen) {
 			chosen[name] = best.FileVersion
 		}
-		if !best.Mode.IsDir() && !isCertain(best, all) {
-			inDoubt = append(inDoubt, name)
-		}
 	}
 	return withParents(chosen, known), inDoubt
+}
+
+// lastWritten returns the last content that was written by the time, if best is from later, or is
+// not known to have lasted. The version of the time may be pruned, so a replaced one can be the
+// nearest. But a later content stays if it may only have been touched since the time.
+func lastWritten(best *content, all []*content, touched time.Time) *content {
+	if !best.Mode.IsRegular() || !best.isLater && best.isSeenLater() {
+		return best
+	}
+	last := best
+	for _, c := range all {
+		if c.goneSinceBefore && c.Mode.IsRegular() && !c.isLater && (last.isLater || c.writtenBy.After(last.writtenBy)) {
+			last = c
+		}
+	}
+	if best.isLater && !touched.Before(last.writtenBy) {
+		return best
+	}
+	return last
+}
+
+// lastTouched returns for each name the last mtime, up to a time, of a version without data.
+func lastTouched(at time.Time, versions []cluster.FileVersion) map[cluster.FilePath]time.Time {
+	last := map[cluster.FilePath]time.Time{}
+	for _, v := range versions {
+		if v.Touched && !v.Written.After(at) && v.Written.After(last[v.Path]) {
+			last[v.Path] = v.Written
+		}
+	}
+	return last
 }
 
 // WithVanished adds to a backup the files of the previous one that may have been removed or moved
@@ -177,6 +208,7 @@ type content struct {
 	byCtime           bool      // a ctime shows that, not only an mtime
 	mayHaveMoved      bool      // it may have had another name at the time
 	gone              bool      // a node had replaced it by the time
+	goneSinceBefore   bool      // it did so after the listing before
 	replacedLater     time.Time // when a node first replaced it after the time; zero: none did
 }
 
@@ -219,7 +251,8 @@ func contentsOf(at time.Time, before, after Listing, versions Versions) map[clus
 		case v.Local, v.Touched:
 		case !v.Replaced.After(at):
 			c := note(v)
-			c.gone = c.gone || !c.inBefore || v.Replaced.After(before.At) // or it had come back
+			c.goneSinceBefore = c.goneSinceBefore || v.Replaced.After(before.At)
+			c.gone = c.gone || !c.inBefore || c.goneSinceBefore // or it had come back
 		case mayBeMissed(v, after):
 			c := note(v)
 			c.hadArrived = c.hadArrived || isBetween(arrived(v))

@@ -67,7 +67,7 @@ func TestFilesAt(t *testing.T) {
 		"the same, and deleted":       {nil, nil, files{a(27, 28), a(25, 27)}, ""},
 		"created after both backups":  {nil, nil, files{a(35, 40)}, ""},
 		"touched after":               {nil, files{a(25, 0)}, files{touched}, "/f/a@25 ? /f/a"},
-		"its version was pruned":      {nil, files{a(25, 0)}, files{a(12, 15)}, "/f/a@25 ? /f/a"},
+		"its version was pruned":      {nil, files{a(25, 0)}, files{a(12, 15)}, "/f/a@12 ? /f/a"},
 		"a standby had such a name":   {nil, files{a(25, 0)}, files{local}, ""},
 		"deleted after":               {files{a(1, 0)}, nil, files{a(1, 25)}, "/f/a@1"},
 		"deleted before":              {files{a(1, 0)}, nil, files{a(1, 15)}, ""},
@@ -87,6 +87,13 @@ func TestFilesAt(t *testing.T) {
 		"moved during a long backup":  {nil, nil, files{a(1, 100)}, "/f/a@1 ? /f/a"},
 		"changed during the backup":   {files{a(21, 0)}, nil, files{a(1, 21)}, "/f/a@1 ? /f/a"},
 		"a time in the future":        {files{a(99, 0)}, files{a(99, 0)}, nil, "/f/a@99"},
+
+		"pruned, with the backup's version": {files{a(1, 0)}, files{a(29, 0)}, files{a(12, 13), a(15, 16), a(25, 26)}, "/f/a@15 ? /f/a"},
+		"pruned, but not the backup's":      {files{a(1, 0)}, files{a(29, 0)}, files{a(1, 11), a(15, 16), a(25, 26)}, "/f/a@15 ? /f/a"},
+		"pruned, all since the backup":      {files{a(1, 0)}, files{a(29, 0)}, files{a(1, 11), a(25, 26)}, "/f/a@1 ? /f/a"},
+		"pruned, all but a very old one":    {nil, files{a(29, 0)}, files{a(1, 5)}, "/f/a@29 ? /f/a"},
+		"changed twice, then touched":       {files{a(1, 0)}, files{a(25, 0)}, files{a(1, 12), a(12, 15), touched}, "/f/a@25 ? /f/a"},
+		"changed twice, the last by cp -p":  {files{a(1, 0)}, files{a(5, 0)}, files{a(1, 12), a(12, 15)}, "/f/a@5 ? /f/a"},
 
 		"a future time, arrived before":  {nil, files{changed(a(99, 0), 15)}, nil, "/f/a@99"},
 		"the same, over another file":    {files{a(1, 0)}, files{changed(a(99, 0), 15)}, nil, "/f/a@99"},
