@@ -41,7 +41,10 @@ const (
 func (j *job) self() string { return j.Record.Node.Name }
 
 func (j *job) inCluster(skipStandbys bool) []step {
-	steps := slices.Concat([]step{{"archive the latest commits", func(ctx context.Context) error { return j.backUp(ctx, backups.WAL) }}}, j.prepare(), []step{
+	steps := slices.Concat([]step{
+		{"archive the latest commits", func(ctx context.Context) error { return j.backUp(ctx, backups.WAL) }},
+		{"fetch the kept versions", j.prepareVersions},
+	}, j.prepare(), []step{
 		{stepStop, j.stopApplication},
 		{"back up the present state", func(ctx context.Context) error { return cmp.Or(j.backUpPresent(ctx), j.prepareFiles(ctx)) }},
 		{stepDatabase, j.switchDatabase},

@@ -78,12 +78,12 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 
 	got.At = from.point.At
 	var steps []step
-	if e.Table != "" || e.Path == "" {
-		steps = append(steps, step{"restore the database", func(ctx context.Context) error { return from.extractDatabase(ctx, e, &got) }})
-	}
-	if e.Table == "" || e.Path != "" {
+	if e.Table == "" || e.Path != "" { // first, because the standbys may prune their versions
 		got.Files = filepath.Join(e.Dir, "files")
 		steps = append(steps, step{"restore the files", func(ctx context.Context) error { return from.extractFiles(ctx, e, &got) }})
+	}
+	if e.Table != "" || e.Path == "" {
+		steps = append(steps, step{"restore the database", func(ctx context.Context) error { return from.extractDatabase(ctx, e, &got) }})
 	}
 	for _, s := range steps {
 		if err := h.runStep(ctx, s); err != nil {

@@ -22,6 +22,7 @@ import (
 	"github.com/understudy-ha/understudy/filesync/accounts"
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // stage is a directory of root that holds fetched content until it is installed. So a damaged
@@ -34,10 +35,36 @@ func (s stage) file(f cluster.FileVersion) string {
 
 // lacks returns the files and links whose content is not in the stage.
 func (s stage) lacks(files []cluster.FileVersion) []cluster.FileVersion {
-	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
-		info, err := os.Stat(s.file(f))
-		return f.Mode.IsDir() || err == nil && (info.Size() == f.Size || !f.Mode.IsRegular())
-	})
+	return slices.DeleteFunc(slices.Clone(files), s.has)
+}
+
+func (s stage) has(f cluster.FileVersion) bool {
+	info, err := os.Stat(s.file(f))
+	return f.Mode.IsDir() || err == nil && (info.Size() == f.Size || !f.Mode.IsRegular())
+}
+
+func (s stage) versionsFile() string { return filepath.Join(string(s), "versions.json") }
+
+// versions returns the versions whose content is in the stage. Their nodes may have pruned them.
+func (s stage) versions() ([]cluster.FileVersion, error) {
+	noted, err := statefile.Read[[]cluster.FileVersion](s.versionsFile())
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return slices.DeleteFunc(noted, func(f cluster.FileVersion) bool { return !s.has(f) }), err
+}
+
+// noteVersions records the versions among files that are about to be fetched.
+func (s stage) noteVersions(files []cluster.FileVersion) error {
+	noted, err := s.versions()
+	if files = onlyVersions(files); err != nil || len(files) == 0 {
+		return err
+	}
+	return statefile.Write(s.versionsFile(), append(noted, files...))
+}
+
+func onlyVersions(files []cluster.FileVersion) []cluster.FileVersion {
+	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return f.Node == "" })
 }
 
 // put stores the content of a file.

@@ -15,6 +15,7 @@
 package restore
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -144,23 +145,42 @@ func (j *job) prepareDatabase(ctx context.Context) error {
 	return nil
 }
 
+// prepareVersions stages the versions that the restore needs, because the standbys may prune them
+// while the database is being restored. It only warns of an error: prepareFiles chooses again.
+func (j *job) prepareVersions(ctx context.Context) error {
+	if len(j.Config.Files) == 0 {
+		return nil
+	}
+	from, _, changes, err := j.choose(ctx)
+	if err == nil {
+		_, err = j.fill(ctx, j.stage(), from, onlyVersions(changes.Write))
+	}
+	if err != nil && ctx.Err() == nil {
+		j.Show.Note("warning: " + cluster.OneLine(err.Error()) + "; a later step tries again")
+	}
+	return ctx.Err()
+}
+
+// choose returns the files to restore, and what turns this host's files into those.
+func (j *job) choose(ctx context.Context) (from source, wanted []cluster.FileVersion, changes backups.Changes, err error) {
+	if from, err = j.open(ctx); err == nil {
+		wanted, err = from.files(ctx)
+	}
+	if err != nil {
+		return nil, nil, changes, err
+	}
+	j.Ignored = from.ignored()
+	if p, ok := from.(*past); ok {
+		j.SpareUntil = p.spareUntil()
+	}
+	changes, err = j.changes(wanted, j.Ignored, j.SpareUntil)
+	return from, wanted, changes, err
+}
+
 // prepareFiles chooses the files, and stages those that differ from this host's. It runs again
 // when the application has stopped, and then has little left to fetch.
 func (j *job) prepareFiles(ctx context.Context) error {
-	from, err := j.open(ctx)
-	if err != nil {
-		return err
-	}
-	wanted, err := from.files(ctx)
-	if err != nil {
-		return err
-	}
-	j.Ignored = from.ignored()
-	p, isPast := from.(*past)
-	if isPast {
-		j.SpareUntil = p.spareUntil()
-	}
-	changes, err := j.changes(wanted, j.Ignored, j.SpareUntil)
+	from, wanted, changes, err := j.choose(ctx)
 	if err != nil {
 		return err
 	}
@@ -170,12 +190,27 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err := checkRoom(j.Layout.Root, changes, j.stage()); err != nil {
 		return err
 	}
-	if isPast {
-		if err := writeNames(j.kept().InDoubt, p.listedInDoubt(changes)); err != nil {
+	if p, ok := from.(*past); ok {
+		if err := j.listInDoubt(p.listedInDoubt(changes)); err != nil {
 			return err
 		}
 	}
 	return statefile.Write(j.wantedFile(), wanted)
+}
+
+// listInDoubt writes the list of the files in doubt, and warns if that is new. It can be longer
+// than the plan's.
+func (j *job) listInDoubt(names []cluster.FilePath) error {
+	file := j.kept().InDoubt
+	former, _ := os.ReadFile(file) // at worst it warns again
+	if err := writeNames(file, names); err != nil || len(names) == 0 {
+		return err
+	}
+	list, err := os.ReadFile(file)
+	if !bytes.Equal(list, former) {
+		j.Show.Note(fmt.Sprintf("warning: %s may not have existed then, or had other content; see %s", cluster.Plural(len(names), "file"), file))
+	}
+	return err
 }
 
 // fetch stages what the changes need. It returns them without those to the files that it skips.

@@ -211,7 +211,11 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		if err != nil {
 			return nil, err
 		}
-		versions.Kept, versions.Reach = p.versions(ctx, view), backups.VersionsReach(view, p.point.At, time.Now())
+		staged, err := p.work.versions()
+		if err != nil {
+			return nil, err
+		}
+		versions.Kept, versions.Reach = append(p.versions(ctx, view), staged...), backups.VersionsReach(view, p.point.At, time.Now())
 	}
 	if !versions.Reach {
 		before = p.withVanished(ctx, before)
@@ -321,6 +325,9 @@ func sanitizeVersions(node string, folder cluster.FilePath, offered []cluster.Fi
 func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage) error {
 	files, err := p.fetchFromRevisions(files, to)
 	if err != nil {
+		return err
+	}
+	if err := to.noteVersions(files); err != nil {
 		return err
 	}
 	var view cluster.View

@@ -1,0 +1,116 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/backup/restic"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/filesync/versions"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+// keeper offers the versions of the folder /data, as file-sync does.
+type keeper struct {
+	api.Files
+	store *versions.Store
+}
+
+func (k keeper) Versions(cluster.FilePath) (list []cluster.FileVersion, err error) {
+	kept, err := k.store.List(func(string) bool { return true })
+	for _, v := range kept {
+		file := cluster.File{Path: cluster.FilePath("/data/" + v.Name), Size: v.Size, Written: v.ModTime}
+		list = append(list, cluster.FileVersion{File: file, Replaced: v.Kept.Add(-v.Delay), ID: cluster.FilePath(v.ID), Mode: v.Mode})
+	}
+	return list, err
+}
+
+func (k keeper) ReadVersion(v cluster.FileVersion) (io.ReadCloser, error) {
+	return k.store.Read(string(v.ID))
+}
+
+// newBusyFile returns a restore to minute 2 of a file that was written in each of the minutes 0 to
+// 4. The backup has the first content, and the standby c has versions of all but the last.
+func newBusyFile(t *testing.T, address string) (*job, *versions.Store) {
+	ctx, h, dir := t.Context(), newStandby(t, address), t.TempDir()
+	store := &versions.Store{Dir: dir + "/versions", Trusted: dir}
+	server := httptest.NewTLSServer(api.FilesHandler(keeper{store: store}))
+	t.Cleanup(server.Close)
+	h.Peers = api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	ports := cluster.Ports{API: server.Listener.Addr().(*net.TCPAddr).Port}
+	must(t, h.Registry.Store.AddNode(ctx, cluster.Node{Name: "c", Address: "127.0.0.1", Ports: ports, Kind: cluster.Manager}))
+
+	folder, began := filepath.Join(h.Layout.Root, "data"), time.Now().Add(-time.Hour).Truncate(time.Second)
+	h.Config.Files = []config.Folder{{Path: folder}}
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, errors.Join(os.Mkdir(folder, 0o755), repo.Init(ctx)))
+	root, err := tree.Open(folder)
+	must(t, err)
+	defer root.Close()
+	for i, text := range []string{"0", "01", "012", "0123", "01234"} {
+		written := began.Add(time.Duration(i) * time.Minute)
+		if i > 0 {
+			_, err := store.Keep(root, "log", versions.Replaced, written)
+			must(t, err)
+		}
+		must(t, errors.Join(os.WriteFile(folder+"/log", []byte(text), 0o644), os.Chtimes(folder+"/log", written, written)))
+		if i == 0 {
+			must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c1", Node: "a", At: began.Add(time.Second)}, h.Layout.Root, []string{"data"}, func(string) {}))
+		}
+	}
+	all, err := repo.List(ctx)
+	must(t, err)
+	return &job{Host: h, open: func(context.Context) (source, error) {
+		return &past{Host: h, repo: &backup.Repository{Files: repo}, point: backup.Point{At: began.Add(150 * time.Second), Before: all[0]},
+			work: h.stage(), listed: map[cluster.FilePath][]cluster.FileVersion{}}, nil
+	}}, store
+}
+
+// The standby prunes while the database is being restored, and the command is killed.
+func TestRestoreKeepsAVersionThatIsPruned(t *testing.T) {
+	t.Parallel()
+	j, store := newBusyFile(t, "127.71.14.6")
+	steps := j.inCluster(true)
+	index := func(name string) int { return slices.IndexFunc(steps, func(s step) bool { return s.name == name }) }
+	errKilled := errors.New("killed")
+	steps[index(stepPrepare)].do = func(context.Context) error { return errors.Join(errKilled, store.Prune(time.Time{}, 2)) }
+	if _, err := j.run(t.Context(), steps); !errors.Is(err, errKilled) {
+		t.Fatal(err)
+	}
+
+	saved, err := j.Unfinished()
+	must(t, err)
+	j.Progress = *saved
+	steps[index(stepPrepare)].do = func(context.Context) error { return nil }
+	kept, err := j.run(t.Context(), append(steps[:index(stepStop)], step{"choose again", j.prepareFiles}, step{stepFiles, j.replaceFiles}))
+	must(t, err)
+	if got, _ := os.ReadFile(j.Layout.Root + "/data/log"); string(got) != "012" || kept.InDoubt != "" {
+		t.Errorf("the file holds %q, want 012; the list of files in doubt is %q", got, kept.InDoubt)
+	}
+}
+
+// The standby has pruned between the plan and the restore.
+func TestRestoreWarnsOfDoubtBeforeItReplaces(t *testing.T) {
+	t.Parallel()
+	j, store := newBusyFile(t, "127.71.14.7")
+	must(t, store.Prune(time.Time{}, 2))
+	_, err := j.run(t.Context(), []step{{stepFetch, j.prepareFiles}, {"choose again", j.prepareFiles}})
+	must(t, err)
+	if said := j.Show.(*notes).text; strings.Count(said, "1 file may not have existed then") != 1 {
+		t.Errorf("the restore says %q, want one warning", said)
+	}
+}
