@@ -414,8 +414,12 @@ func (b Ballot) missingCommitsReason(answered []string) string {
 	if s.K == 0 {
 		return fmt.Sprintf("only %s is known to hold every acknowledged commit, and it has not answered", s.Active)
 	}
-	return fmt.Sprintf("acknowledged commits could be lost: of the sync set %v, %d must answer, but only %v did",
-		s.Members, s.Needed(), answered)
+	heard := "none"
+	if members := slices.DeleteFunc(slices.Clone(answered), func(n string) bool { return !slices.Contains(s.Members, n) }); len(members) > 0 {
+		heard = fmt.Sprint("only ", members)
+	}
+	return fmt.Sprintf("acknowledged commits could be lost: of the sync set %v, %d must answer, but %s gave an answer that counts",
+		s.Members, s.Needed(), heard)
 }
 
 // Record is the Data of EventElected.

@@ -112,11 +112,14 @@ var elections = map[string]struct {
 }{
 	"the furthest wins": {func(*Ballot) {}, "b", "furthest"},
 	"one of two members of the sync set is not enough": {func(b *Ballot) { b.Answers = b.Answers[:1] }, "", "2 must answer"},
-	"the last active node is enough by itself":         {func(b *Ballot) { b.Answers = []Answer{answerAt("a", 200), answerAt("c", 100)} }, "a", "furthest"},
-	"an incomplete copy does not count":                {func(b *Ballot) { b.Answers[1].Complete = cluster.No }, "", "2 must answer"},
-	"a copy that may be incomplete does not count":     {func(b *Ballot) { b.Answers[1].Complete = cluster.Unknown }, "", "2 must answer"},
-	"a promise for another epoch does not count":       {func(b *Ballot) { b.Answers[1].Epoch = 7 }, "", "2 must answer"},
-	"another database does not count":                  {func(b *Ballot) { b.Answers[1].SystemID = "2" }, "", "2 must answer"},
+	"only members of the sync set are named": {func(b *Ballot) {
+		b.View.Sync.Members = []string{"c", "d"}
+	}, "", "of the sync set [c d], 2 must answer, but only [c] gave an answer that counts"},
+	"the last active node is enough by itself":     {func(b *Ballot) { b.Answers = []Answer{answerAt("a", 200), answerAt("c", 100)} }, "a", "furthest"},
+	"an incomplete copy does not count":            {func(b *Ballot) { b.Answers[1].Complete = cluster.No }, "", "2 must answer"},
+	"a copy that may be incomplete does not count": {func(b *Ballot) { b.Answers[1].Complete = cluster.Unknown }, "", "2 must answer"},
+	"a promise for another epoch does not count":   {func(b *Ballot) { b.Answers[1].Epoch = 7 }, "", "2 must answer"},
+	"another database does not count":              {func(b *Ballot) { b.Answers[1].SystemID = "2" }, "", "2 must answer"},
 	"an elected node without a sync set is enough by itself": {func(b *Ballot) {
 		b.View.Elected, b.Answers = cluster.Assignment{Node: "c", Epoch: 6}, []Answer{answerAt("c", 100)}
 	}, "c", "furthest"},
