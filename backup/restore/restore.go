@@ -21,6 +21,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
@@ -148,7 +149,7 @@ func (j *job) prepareDatabase(ctx context.Context) error {
 // prepareVersions stages the versions that the restore needs, because the standbys may prune them
 // while the database is being restored. It only warns of an error: prepareFiles chooses again.
 func (j *job) prepareVersions(ctx context.Context) error {
-	if len(j.Config.Files) == 0 {
+	if len(j.Config.Files) == 0 || slices.Contains(j.Done, stepFetch) { // an older build lacks this step
 		return nil
 	}
 	from, _, changes, err := j.choose(ctx)

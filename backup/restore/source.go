@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
@@ -331,6 +333,7 @@ func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage)
 		return err
 	}
 	var view cluster.View
+	var refused error // a version may be pruned by now; fetch the others before they are too
 	byBackup := map[cluster.FilePath][]cluster.FileVersion{}
 	for _, f := range files {
 		switch {
@@ -344,9 +347,14 @@ func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage)
 		default:
 			byBackup[f.ID] = append(byBackup[f.ID], f)
 		}
-		if err != nil {
+		if errors.As(err, new(*api.Error)) {
+			refused, err = cmp.Or(refused, err), nil
+		} else if err != nil {
 			return err
 		}
+	}
+	if refused != nil {
+		return refused
 	}
 	var damaged damagedError
 	for id, files := range byBackup {

@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/filesync/versions"
+	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 )
 
@@ -112,5 +113,35 @@ func TestRestoreWarnsOfDoubtBeforeItReplaces(t *testing.T) {
 	must(t, err)
 	if said := j.Show.(*notes).text; strings.Count(said, "1 file may not have existed then") != 1 {
 		t.Errorf("the restore says %q, want one warning", said)
+	}
+}
+
+// An older build has begun the restore, and lacked the step. The outage must not wait for it.
+func TestRestoreFetchesNoVersionsAfterTheFiles(t *testing.T) {
+	t.Parallel()
+	j := &job{Host: &Host{Host: &node.Host{}, Show: &notes{}}, Progress: Progress{Done: []string{stepPrepare, stepFetch, stepStop}}}
+	j.Config.Files = []config.Folder{{Path: "/data"}}
+	j.open = func(context.Context) (source, error) {
+		t.Error("it reads the repository again")
+		return nil, errors.ErrUnsupported
+	}
+	must(t, j.prepareVersions(t.Context()))
+}
+
+// The standby prunes a version between the choice and the fetch. It may soon prune the others too.
+func TestFetchContinuesAfterAPrunedVersion(t *testing.T) {
+	t.Parallel()
+	j, store := newBusyFile(t, "127.71.14.8")
+	from, err := j.open(t.Context())
+	must(t, errors.Join(err, os.MkdirAll(string(j.stage()), 0o700)))
+	view, err := j.view(t.Context())
+	must(t, err)
+	kept := from.(*past).versions(t.Context(), view)
+	must(t, store.Prune(time.Time{}, 2))
+	if _, err := j.fill(t.Context(), j.stage(), from, kept); err == nil {
+		t.Error("a pruned version is no error")
+	}
+	if staged, err := j.stage().versions(); len(staged) != 2 {
+		t.Errorf("the stage has %v (%v), want the two versions that are left", staged, err)
 	}
 }
