@@ -122,8 +122,8 @@ func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
 	})
 }
 
-// Nobody is active, and node1 is Consul's leader. Only the witness node3 reaches node2, which may be
-// the only node that can win an election.
+// Nobody is active, and node1 is Consul's leader. Only the witness node3 reaches node2, which may
+// be the only node that can win an election.
 func TestRaftLeaderYieldsToAWitnessWithMoreLinks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, v := healthyTrio(t), trio()
