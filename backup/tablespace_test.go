@@ -3,6 +3,7 @@ package backup
 import (
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -23,7 +24,7 @@ func TestRestoreLeavesATablespaceAlone(t *testing.T) {
 	quiet := func(string) {}
 	wantRefusal := func(when string, err error) {
 		t.Helper()
-		if err == nil || !strings.Contains(err.Error(), "tablespace in "+space) {
+		if err == nil || !strings.Contains(err.Error(), "tablespace in "+strconv.Quote(space)) {
 			t.Fatalf("%s: got %v, want an error that names the tablespace", when, err)
 		}
 	}
