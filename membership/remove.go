@@ -202,7 +202,7 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	if view.Leader.Node == n.Name {
 		return r.WaitFiles(ctx, n)
 	}
-	// The wait does not cover held files.
+	// The wait does not cover held files. If the report fails, only the wait decides.
 	if report, _ := r.Peers.Report(ctx, view.Nodes[view.Leader.Node]); len(report.Files.Held) > 0 {
 		return fmt.Errorf("a removal from %s is held, and %s may have the only copy of those files. "+
 			"Run 'understudy files confirm %[1]s' or 'understudy files refuse %[1]s' first, or add --skip-files", report.Files.Held[0], n.Name)

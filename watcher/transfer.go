@@ -136,7 +136,9 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	}
 	w.fewerSince = fewerSince
 	if since, reachesFewer := fewerSince[w.raft.node]; reachesFewer && now.Sub(since) >= o.Stretch(linkBrokenFor) {
-		if l.lacksLink = w.raft.node == w.Node; !l.lacksLink {
+		if w.raft.node == w.Node {
+			l.lacksLink = true
+		} else {
 			l.taker = w.Node
 		}
 	}
