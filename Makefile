@@ -48,7 +48,7 @@ check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
 check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
-test: build vet ## all tests but those of "make e2e", most with the race detector; PACKAGES=./node/... for some; and the simulator without, on 2,000 seeds of 3 and of 5 nodes
+test: build vet ## all tests but those of "make e2e", and 2,000 seeds each of 3 and 5 nodes; PACKAGES=./node/... selects packages
 	@packaging/setup test
 	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
