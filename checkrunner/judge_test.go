@@ -12,7 +12,7 @@ var noon = time.Date(2024, 3, 1, 12, 0, 0, 0, time.UTC)
 const ttl = 5 * time.Second
 
 // TestDecideEnumerated checks decide's invariants for every combination of health, age of the last
-// good measurement, option and history.
+// good measurement, option and history. It compares unstarted with bad.
 func TestDecideEnumerated(t *testing.T) {
 	for _, h := range []health{unknown, good, tolerated, transient, bad} {
 		for _, age := range []time.Duration{0, ttl - 1, ttl, time.Hour} {
@@ -41,6 +41,12 @@ func TestDecideEnumerated(t *testing.T) {
 					}
 					if h != good && !after.good.Equal(before.good) {
 						t.Errorf("a measurement that is not good was recorded as good: %v", at)
+					}
+					if h == bad {
+						got, kept := decide(noon, rules{ttl, failFast}, before, finding{unstarted, "why"})
+						if got != d || kept != before {
+							t.Errorf("unstarted must post like bad, and keep the history: %v", at)
+						}
 					}
 				}
 			}
