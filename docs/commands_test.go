@@ -28,7 +28,7 @@ func TestCommandsExist(t *testing.T) {
 	}
 	for _, file := range documents {
 		for _, b := range blocks(t, file) {
-			if b.Lang == LangRun || b.Lang == LangHost {
+			if b.Lang == LangRun || b.Lang == LangHost || b.Lang == "text" {
 				check(b.Where, b.Text)
 			}
 		}
