@@ -50,6 +50,7 @@ var alarmCases = []struct {
 		s.View.Info.Options, b.Online, b.Report = cluster.Options{"sync_mode": "strict"}, false, cluster.Report{}
 	}},
 	{"warning replication b", func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 }},
+	{"warning replication b", func(_ *Snapshot, _, b *Node) { b.Report.Streaming = false }},
 	{"critical application a", func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" }},
 	{"warning application a", func(_ *Snapshot, a, b *Node) {
 		a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}, cluster.AppChecks{{Alarm: true}}
@@ -129,7 +130,7 @@ func TestAlarms(t *testing.T) {
 		var got []string
 		for _, a := range Alarms(s) {
 			got, seen[a.Kind] = append(got, strings.TrimSpace(string(a.Severity)+" "+string(a.Kind)+" "+a.Node)), true
-			if a.Text == "" || a.Remedy == "" {
+			if a.Text == "" || strings.HasSuffix(a.Text, ": ") || a.Remedy == "" {
 				t.Errorf("%+v does not say what is wrong and what to do", a)
 			}
 		}
