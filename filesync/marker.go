@@ -163,8 +163,10 @@ func (s *session) syncChanges(root *tree.Dir, names map[string]bool) error {
 	return nil
 }
 
-// touchMarker writes to the folder's disk. It changes only the marker's ctime, which nothing reads.
-func (s *session) touchMarker() error {
+// touchMarker writes to the folder's disk, by changing the marker's ctime. With refresh, it also
+// sets the other times of the marker and of its directory, so that a cleanup by age spares them.
+// That must wait until the first scan has ended, because that scan needs markerTime.
+func (s *session) touchMarker(refresh bool) error {
 	root, err := s.openRoot()
 	if err != nil {
 		return err
@@ -176,6 +178,9 @@ func (s *session) touchMarker() error {
 	}
 	defer file.Close()
 	_ = file.Chown(-1, -1) // some network file systems refuse it
+	if refresh {
+		_, _ = root.Touch(s.marker()), root.Touch(folders.MarkerDir) // likewise
+	}
 	if err := file.Sync(); err != nil {
 		return s.explain(err)
 	}
@@ -246,7 +251,7 @@ func (f *folder) markerFile() (m markerFile) {
 	return m
 }
 
-// markerTime returns when the index last recorded a change on disk.
+// markerTime returns when a session last recorded a change on disk, or was still watching for one.
 func (f *folder) markerTime() time.Time {
 	info, err := os.Lstat(path.Join(f.Path, f.marker()))
 	if err != nil {
@@ -274,9 +279,11 @@ func (f *folder) explain(err error) error {
 	switch {
 	case tree.IsMissing(err):
 		err = fmt.Errorf("its marker %s is missing. If somebody has renamed %s, rename it back. "+
-			"Otherwise move aside what the application has written there meanwhile, "+
-			"mount the right file system, and copy those files to the active node. "+
-			"If the files are lost, fetch them from the other nodes: %s", marker, folders.MarkerDir, folders.MarkerCommand(marker))
+			"Otherwise first save what the application has written there meanwhile, and copy it to the active node at the end. "+
+			"If the wrong file system is mounted, mount the right one. "+
+			"If a cleanup or rsync --delete has deleted the marker, make it exclude %[2]s. "+
+			"Then, or if the files are lost, create a new marker. That fetches the files from the other nodes, "+
+			"and undoes the changes since the marker went missing, even on the active node: %[3]s", marker, folders.MarkerDir, folders.MarkerCommand(marker))
 	case errors.Is(err, syscall.EROFS):
 		err = fmt.Errorf("%w. Mount it writable. Then, or if the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
 	case isShortage(err):

@@ -104,7 +104,7 @@ func (s *session) open() (err error) {
 	}
 	check := s.check
 	if s.terms.get().Faulted { // after an error, ext4 may look writable until a write fails
-		check = s.touchMarker
+		check = func() error { return s.touchMarker(false) }
 	}
 	if err := check(); err != nil {
 		s.noteStrays()
@@ -250,7 +250,7 @@ func (s *session) check() error {
 // probeDisk reports the folder as failed while a write takes too long.
 func (s *session) probeDisk() error {
 	timeout, written := s.engine.opts.DiskTimeout, make(chan error)
-	go func() { written <- s.touchMarker() }()
+	go func() { written <- s.touchMarker(true) }()
 	select {
 	case err := <-written:
 		return err

@@ -143,6 +143,13 @@ func (d *Dir) Chown(name string, uid, gid int) error {
 	})
 }
 
+// Touch sets the times of a name to now. It does not follow a symbolic link.
+func (d *Dir) Touch(name string) error {
+	return d.at("touch", name, func(dir int, base string) error {
+		return unix.UtimesNanoAt(dir, base, nil, unix.AT_SYMLINK_NOFOLLOW)
+	})
+}
+
 func (d *Dir) setMeta(f *os.File, name string, m Meta) error {
 	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode&Permissions)); err != nil || m.ModTime.IsZero() {
 		return err
