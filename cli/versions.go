@@ -106,6 +106,7 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	chosen := cluster.VersionsToRestore(all, path, at)
+	defer printSkipped(c.App.ErrWriter, path, cluster.SkippedLocalVersions(all, chosen, path, at))
 	if len(chosen) == 0 {
 		return fmt.Errorf("there is no such version of %s; see 'understudy files versions %[1]s'", printable(path))
 	}
@@ -126,6 +127,23 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 	m.printOverwritten(c, on, path, all, files)
 	fmt.Fprintf(out(c), "%s restored\n", cluster.Plural(len(files), "file"))
 	return err
+}
+
+// printSkipped names the local versions that a restore has left out. Each may be a file's only copy.
+func printSkipped(w io.Writer, path cluster.FilePath, skipped []cluster.FileVersion) {
+	const maxLines = 10
+	if len(skipped) == 0 {
+		return
+	}
+	fmt.Fprintf(w, "warning: skipped %s, which the cluster never had:\n", cluster.Plural(len(skipped), "local version"))
+	for _, v := range skipped[:min(len(skipped), maxLines)] {
+		fmt.Fprintf(w, "  %s on %s\n", printable(v.ID), printable(v.Node))
+	}
+	if len(skipped) > maxLines {
+		fmt.Fprintf(w, "  ...; 'understudy files versions %s' marks them all with \"changed there\"\n", printable(path))
+	}
+	fmt.Fprintln(w, "If a file has only local versions, run 'understudy files restore FILE'. Otherwise copy the version\n"+
+		"from /var/lib/understudy/file-sync/versions/FOLDER on its node into the folder on the active node.")
 }
 
 // printOverwritten names the restored files of which the active node has kept a new version.

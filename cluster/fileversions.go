@@ -34,6 +34,18 @@ func VersionsToRestore(all []FileVersion, path FilePath, at time.Time) (list []F
 	return list
 }
 
+// SkippedLocalVersions returns the local versions of path and below it that were replaced after the
+// given time, except those of a name for which a local version was chosen.
+func SkippedLocalVersions(all, chosen []FileVersion, path FilePath, at time.Time) []FileVersion {
+	gotLocal := map[FilePath]bool{}
+	for _, v := range chosen {
+		gotLocal[v.Path] = v.Local
+	}
+	return slices.DeleteFunc(slices.Clone(all), func(v FileVersion) bool {
+		return !v.Local || v.Mode.IsDir() || !path.Contains(v.Path) || !v.Replaced.After(at) || gotLocal[v.Path]
+	})
+}
+
 // IsMisdated reports whether the mtime was in the future when the version was replaced.
 func (v FileVersion) IsMisdated() bool { return v.Written.Sub(v.Replaced) > time.Minute }
 

@@ -134,3 +134,39 @@ func TestALostTemporaryFileDoesNotKeepItsDirectory(t *testing.T) {
 	must(t, a.wait(time.Minute, b))
 	allHave(t, a.contents(), b)
 }
+
+// These are the steps of "Change the ignore patterns" in the guide.
+func TestIgnorePatternsChangeAfterAFailover(t *testing.T) {
+	st, s := newTestNodes(t, "a", "b")
+	a, b := s[0], s[1]
+	st.activate("a", 1)
+	for _, n := range s {
+		n.opts.Folders[0].Ignore = []string{"*.ignored", "*.lock"}
+		n.run()
+	}
+	inSync(t, 1, a, b)
+	a.write("yarn.lock", "data")
+	a.write("missed.lock", "only copy")
+	a.write("log", "ignored later")
+	a.sendTo(b)
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	eventually(t, "a closes its term", func() bool {
+		session, _ := a.engine.folders[0].state()
+		return session.terms.phase(st.term("a")) == termClosed
+	})
+
+	b.write("yarn.lock", a.read("yarn.lock"))
+	for _, n := range s {
+		n.stop()
+		n.opts.Folders[0].Ignore = []string{"*.ignored", "log"}
+		n.run()
+		n.sendTo()
+	}
+	b.sendTo(a)
+	allHave(t, map[string]string{"yarn.lock": "data", "log": "ignored later"}, a, b)
+	inSync(t, 2, a, b)
+	if got := a.kept("local", "missed.lock"); len(got) != 1 || got[0] != "only copy" {
+		t.Errorf("a kept %q", got)
+	}
+}

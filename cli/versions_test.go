@@ -1,0 +1,39 @@
+package cli
+
+import (
+	"io/fs"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func TestRestoreNamesSkippedLocalVersions(t *testing.T) {
+	now := time.Now()
+	version := func(origin, name cluster.FilePath, mode fs.FileMode) cluster.FileVersion {
+		return cluster.FileVersion{
+			File: cluster.File{Path: "/data/" + name}, ID: origin + "/" + name, Local: origin == "local", Mode: mode, Node: "a", Replaced: now,
+		}
+	}
+	all := []cluster.FileVersion{
+		version("local", "d", fs.ModeDir), version("local", "d/only", 0), version("replaced", "both", 0), version("local", "both", 0),
+	}
+	all[3].Size = 1
+	for _, c := range []struct {
+		path cluster.FilePath
+		at   time.Time
+		want string
+	}{
+		{"/data", time.Time{}, "2 local versions, which the cluster never had:\n  local/d/only on a\n  local/both on a\nIf"},
+		{"/data/both", time.Time{}, "1 local version, which the cluster never had:\n  local/both on a\nIf"},
+		{"/data/d/only", time.Time{}, ""},
+		{"/data", now.Add(time.Hour), ""},
+	} {
+		var text strings.Builder
+		printSkipped(&text, c.path, cluster.SkippedLocalVersions(all, cluster.VersionsToRestore(all, c.path, c.at), c.path, c.at))
+		if got := text.String(); !strings.Contains(got, c.want) || c.want == "" && got != "" {
+			t.Errorf("restore %s prints %q, want %q", c.path, got, c.want)
+		}
+	}
+}
