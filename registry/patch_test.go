@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -299,4 +300,64 @@ func TestConsulKeepsItsTermWithoutAMajority(t *testing.T) {
 		}
 	}()
 	waitFor(t, "the server stands for election", func() bool { return raft("term") != before })
+}
+
+// A leader that wakes from a pause finds a session's timer overdue, and fails to end the session. A
+// Consul without our edit tries again after 10 s, even if the session was renewed all the time.
+func TestConsulEndsOnlyExpiredSessions(t *testing.T) {
+	t.Parallel()
+	const first, ttl, retryAfter = "127.10.1.205", 2 * time.Second, 10 * time.Second
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	paused := registrytest.Start(t, first)
+	check(t, paused.Client().Raft.EnsureAutopilot(ctx))
+	second, third := registrytest.Join(t, "127.10.1.206", first), registrytest.Join(t, "127.10.1.207", first)
+	c := second.Client()
+	for _, s := range []*registrytest.Server{second, third} {
+		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+	}
+	lease, err := c.Lock.Acquire(ctx, cluster.Leader{Node: second.Config.Name, Epoch: 1}, ttl, nil)
+	check(t, err)
+
+	paused.Signal(syscall.SIGSTOP)
+	overdue := time.After(2 * ttl)
+	go func() {
+		for wait.Sleep(ctx, ttl/10) == nil {
+			attempt, cancel := context.WithTimeout(ctx, ttl/4)
+			_ = lease.Renew(attempt)
+			cancel()
+		}
+	}()
+	waitFor(t, "another leader renews the session", func() bool { return lease.Renew(ctx) == nil })
+	<-overdue
+	paused.Signal(syscall.SIGCONT)
+	retried := time.After(retryAfter + time.Second)
+	waitFor(t, "the first leader is back", func() bool {
+		_ = c.Raft.Transfer(ctx, paused.Config.Name)
+		leader, _, _ := c.Raft.Leader(ctx)
+		return leader == paused.Config.Name
+	})
+
+	// A leader refuses writes during a transfer. If that fails, it must still end an expired session.
+	raw := rawClient(t, paused)
+	var abandoned string
+	waitFor(t, "a session is created", func() bool {
+		abandoned, _, err = raw.Session().CreateNoChecks(&api.SessionEntry{TTL: "500ms"}, nil)
+		return err == nil
+	})
+	third.Signal(syscall.SIGSTOP)
+	go func() { _ = c.Raft.Transfer(ctx, third.Config.Name) }()
+	time.Sleep(1500 * time.Millisecond)
+	third.Kill()
+	killed := time.Now()
+	waitFor(t, "the abandoned session ends", func() bool {
+		entry, _, err := raw.Session().Info(abandoned, nil)
+		return err == nil && entry == nil
+	})
+	if took := time.Since(killed); took > retryAfter*3/4 {
+		t.Errorf("the abandoned session ended %s after the transfer", took)
+	}
+
+	<-retried
+	check(t, registry.Retry(ctx, func() error { return lease.Renew(ctx) }))
 }
