@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
+	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -22,7 +23,12 @@ func (c *Agent) Leave(ctx context.Context) error {
 
 // Reload makes the local agent reload its configuration and certificates.
 func (c *Agent) Reload(ctx context.Context) error {
-	return c.command(ctx, "reload Consul", "/v1/agent/reload")
+	err := c.command(ctx, "reload Consul", "/v1/agent/reload")
+	// A reload changes Raft's other timeouts, but not this one.
+	if err != nil && strings.Contains(err.Error(), "LeaderLeaseTimeout") {
+		return fmt.Errorf("%w; consul_raft_multiplier was lowered, so restart understudy-consul on this node", err)
+	}
+	return err
 }
 
 // Ports are the ports of the Consul agent. Zero selects the default in brackets.

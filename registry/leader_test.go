@@ -3,6 +3,7 @@ package registry_test
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -58,4 +59,15 @@ func TestCampaignReplacesALeaderThatIsHeard(t *testing.T) {
 		}
 		return false, registry.Retry(ctx, func() error { return own.Raft.Campaign(ctx) })
 	}))
+}
+
+func TestReloadWithALowerRaftMultiplierAsksForARestart(t *testing.T) {
+	t.Parallel()
+	s := registrytest.StartWith(t, registry.AgentConfig{
+		Name: "slow", Address: "127.10.1.214", Bootstrap: true, DataDir: t.TempDir(), RaftMultiplier: 3})
+	s.Config.RaftMultiplier = 1
+	s.WriteConfig()
+	if err := s.Client().Agent.Reload(t.Context()); err == nil || !strings.Contains(err.Error(), "restart understudy-consul") {
+		t.Errorf("got %v, want the advice to restart Consul", err)
+	}
 }

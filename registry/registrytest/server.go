@@ -68,18 +68,12 @@ func NodeName(address string) string {
 // open. Otherwise it waits for a leader and for the ACL bootstrap, if any.
 func StartWith(t testing.TB, conf registry.AgentConfig) *Server {
 	t.Helper()
-	text, err := conf.JSON()
-	if err != nil {
-		t.Fatal(err)
-	}
 	dir := t.TempDir()
 	s := &Server{
 		Address: conf.APIAddress(), Token: conf.Tokens[registry.HolderOperator], Config: conf, t: t,
 		file: filepath.Join(dir, "consul.json"), log: filepath.Join(dir, "consul.log"),
 	}
-	if err := os.WriteFile(s.file, text, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	s.WriteConfig()
 	t.Cleanup(func() {
 		s.Kill()
 		if text, _ := os.ReadFile(s.log); t.Failed() {
@@ -88,6 +82,18 @@ func StartWith(t testing.TB, conf registry.AgentConfig) *Server {
 	})
 	s.Restart()
 	return s
+}
+
+// WriteConfig writes s.Config to the file that the agent reads when it starts or reloads.
+func (s *Server) WriteConfig() {
+	s.t.Helper()
+	text, err := s.Config.JSON()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	if err := os.WriteFile(s.file, text, 0o600); err != nil {
+		s.t.Fatal(err)
+	}
 }
 
 // PID returns the agent's PID, or 0 while it is down.
