@@ -29,7 +29,7 @@ import (
 const consulRPC, consulTLS, consulTLSInsecure = 0, 3, 7
 
 // TestConsulIsPatched tries the holes that the edits in packaging/build-consul close. A Consul
-// without them fails every subtest.
+// without them fails every subtest but the one about the largest value.
 func TestConsulIsPatched(t *testing.T) {
 	s := newTLSServer(t, "127.10.1.91")
 
@@ -69,6 +69,26 @@ func TestConsulIsPatched(t *testing.T) {
 	}
 	refuse("no operations", "1 to 128 operations", "")
 	refuse("too many operations", "1 to 128 operations", s.Token, slices.Repeat([]object{onKey("delete")}, 129)...)
+	set := object{"KV": object{"Verb": "set", "DirEnt": object{"Key": "u", "Value": strings.Repeat("x", 32<<10)}}}
+	refuse("an entry over 1 MiB", "too large", s.Token, slices.Repeat([]object{set}, 32)...)
+	t.Run("the largest value of the HTTP API passes", func(t *testing.T) {
+		_, err := s.raw.KV().Put(&api.KVPair{Key: "u", Value: make([]byte, 512<<10)}, nil)
+		check(t, err)
+	})
+
+	t.Run("no empty registration without a token", func(t *testing.T) {
+		s.newLease(t) // registers the node
+		attack := &api.CatalogRegistration{Node: "active", SkipNodeUpdate: true}
+		if _, err := s.raw.Catalog().Register(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
+			t.Errorf("got %v, want it refused", err)
+		}
+	})
+	t.Run("no prepared query without a token", func(t *testing.T) {
+		attack := &api.PreparedQueryDefinition{Session: s.newLease(t), Service: api.ServiceQuery{Service: "x"}}
+		if _, _, err := s.raw.PreparedQuery().Create(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
+			t.Errorf("got %v, want it refused", err)
+		}
+	})
 
 	// Each operation gets a new lease, so that one failure does not hide the next.
 	attack := func(name, token string, op func(session string) object) {
