@@ -53,7 +53,7 @@ var alarmCases = []struct {
 	{"warning replication b", func(_ *Snapshot, _, b *Node) { b.Report.Streaming = false }},
 	{"critical application a", func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" }},
 	{"warning application a", func(_ *Snapshot, a, b *Node) {
-		a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Alarm: true}}, cluster.AppChecks{{Alarm: true}}
+		a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Output: "503", Alarm: true}}, cluster.AppChecks{{Alarm: true}}
 	}},
 	{"critical address a", func(_ *Snapshot, a, b *Node) {
 		a.Report.Address.Address, b.Report.Address.Address = "10.0.0.50/24", "10.0.0.50/24"
@@ -130,7 +130,7 @@ func TestAlarms(t *testing.T) {
 		var got []string
 		for _, a := range Alarms(s) {
 			got, seen[a.Kind] = append(got, strings.TrimSpace(string(a.Severity)+" "+string(a.Kind)+" "+a.Node)), true
-			if a.Text == "" || strings.HasSuffix(a.Text, ": ") || a.Remedy == "" {
+			if a.Text == "" || strings.HasSuffix(a.Text, ":") || a.Remedy == "" {
 				t.Errorf("%+v does not say what is wrong and what to do", a)
 			}
 		}
