@@ -119,10 +119,13 @@ const quietPeriod = 5 * time.Millisecond
 //     it does anything else.
 //   - The startup process is replaying, and reloads between two records. The final position is the
 //     received LSN. If that is on a later timeline, IDENTIFY_SYSTEM reports less until replay gets
-//     there.
+//     there. After a restart there is no received LSN until replay has run out of WAL.
+//
+// If the position depends on replay, we terminate the sessions that block it. An operator's pause
+// stays.
 func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 	var at wal.Position
-	var goneSince time.Time
+	var goneSince, unblockedAt time.Time
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		receiver, idle, received, err := r.receiving(ctx)
 		switch {
@@ -134,11 +137,19 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 		case goneSince.IsZero():
 			goneSince = time.Now()
 		}
-		if !idle && (time.Since(goneSince) < quietPeriod || received == "") {
+		if !idle && time.Since(goneSince) < quietPeriod {
 			return false, nil
 		}
-		at, err = r.sessions.identify(ctx)
-		return idle || at.LSN >= lsnOrZero(received), err
+		if idle || received != "" {
+			if at, err = r.sessions.identify(ctx); err != nil || idle || at.LSN >= lsnOrZero(received) {
+				return true, err
+			}
+		}
+		if time.Since(unblockedAt) < replayConflictTimeout {
+			return false, nil
+		}
+		unblockedAt = time.Now()
+		return false, r.UnblockReplay(ctx, false)
 	})
 	if err != nil {
 		return wal.Position{}, err
@@ -198,7 +209,7 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	return p, nil
 }
 
-// replayConflictTimeout is how long a session may block replay during a promotion.
+// replayConflictTimeout is how long a session may block replay during a detach or a promotion.
 const replayConflictTimeout = 100 * time.Millisecond
 
 const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote(wait => false))::text else 'done' end`

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -390,4 +391,55 @@ func TestUnblockReplayLetsTheLoserStream(t *testing.T) {
 	}
 	must(t, c.Replication.UnblockReplay(ctx, true))
 	c.waitStreaming(t)
+}
+
+// After a restart, a standby knows its position only when it has replayed all its WAL. A client
+// that blocks replay, and reconnects at once, must not keep it from answering.
+func TestDetachEndsSessionsThatHideThePosition(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.9.91", "127.10.9.92")
+	b.sql(t, "alter system set max_standby_streaming_delay = -1")
+	b.sql(t, "alter system set max_standby_archive_delay = -1")
+	a.sql(t, "create table notes (n int)")
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the table", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	b.sql(t, "select pg_wal_replay_pause()")
+	waitFor(t, "replay pauses", func() bool { return b.query(t, "select pg_get_wal_replay_pause_state()") == "paused" })
+	// After the restart, the delay holds the backlog until the client has connected.
+	b.sql(t, "alter system set recovery_min_apply_delay = '1h'")
+	for range 4 {
+		a.sql(t, "insert into notes select generate_series(1, 20000)")
+		a.sql(t, "truncate notes")
+	}
+	end = a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the backlog", func() bool { return b.Monitor.Observe(ctx).Position.LSN >= end })
+	b.Instance.Stop(t)
+	b.boot(t)
+
+	reading, stop := context.WithCancel(ctx)
+	var reader sync.WaitGroup
+	defer reader.Wait()
+	defer stop()
+	reader.Go(func() {
+		for reading.Err() == nil {
+			if c, err := pgx.Connect(reading, b.DSN()); err == nil {
+				_, _ = c.Exec(reading, "select pg_sleep(900), (select count(*) from notes)")
+				c.Close(ctx)
+			}
+		}
+	})
+	waitFor(t, "the client reads", func() bool {
+		return b.query(t, "select count(*)::text from pg_stat_activity where wait_event = 'PgSleep'") == "1"
+	})
+	b.sql(t, "alter system reset recovery_min_apply_delay")
+	b.sql(t, "select pg_reload_conf()")
+	waitFor(t, "replay waits for the client", func() bool { return b.Monitor.Observe(ctx).ReplayConflict })
+	if received := b.query(t, "select coalesce(pg_last_wal_receive_lsn()::text, '')"); received != "" {
+		t.Fatalf("the standby knows that it has received %s", received)
+	}
+
+	if at, err := b.Replication.Detach(ctx); err != nil || at.LSN < end {
+		t.Errorf("the final position is %v, want at least %v: %v", at, end, err)
+	}
 }
