@@ -86,6 +86,7 @@ func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid in
 	_ = syscall.Kill(pid, syscall.SIGINT) // it may have ended just now
 	fast, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	go d.terminateLogicalSenders(fast) // reading the title of a hung process must not delay the kill
 	if wait.Until(fast, pollInterval, func() (bool, error) { return !d.isOurs(pid), nil }) == nil {
 		return pid, nil
 	}
@@ -94,6 +95,29 @@ func (d *DataDir) StopServer(ctx context.Context, timeout time.Duration) (pid in
 	}
 	d.cfg.Logger.Warn("fast shutdown did not finish; killing PostgreSQL", "pid", pid)
 	return pid, killServerIn(ctx, d.cfg.DataDir)
+}
+
+// terminateLogicalSenders terminates logical walsenders until ctx ends. A fast shutdown waits until
+// their clients have confirmed all WAL, which some never do. A walsender whose client does not read
+// needs a second signal.
+func (d *DataDir) terminateLogicalSenders(ctx context.Context) {
+	const every = 50 * time.Millisecond
+	_ = wait.Until(ctx, every, func() (bool, error) {
+		for pid, title := range d.children() {
+			if isLogicalSender(title) {
+				_ = d.terminate(pid) // the next round tries again
+			}
+		}
+		return false, nil
+	})
+}
+
+// isLogicalSender judges a process by its title, because a server that shuts down refuses sessions.
+// A physical walsender has the same title until it first sends WAL, so the role must protect those
+// of the standbys.
+func isLogicalSender(title string) bool {
+	_, sender, ok := strings.Cut(title, ": walsender ")
+	return ok && strings.HasSuffix(sender, " START_REPLICATION") && !strings.HasPrefix(sender, ReplicaRole+" ")
 }
 
 // killServerIn kills all PostgreSQL processes that run in dir, and waits until they are gone.
