@@ -37,9 +37,9 @@ func TestPartialForkSegment(t *testing.T) {
 				switch name {
 				case "restarted":
 					n.Kill(t)
-					before := len(n.Log(t))
+					logged := n.FollowLog(t)
 					n.launch(t)
-					waitFor(t, n.name+" reaches the hole", func() bool { return hole.MatchString(n.Log(t)[before:]) })
+					waitFor(t, n.name+" reaches the hole", func() bool { return hole.MatchString(logged()) })
 				case "slow to stop":
 					n.outlastDetach(t)
 					must(t, n.Replication.PrepareStart(ctx))
@@ -119,9 +119,9 @@ func (n *node) outlastDetach(t *testing.T) {
 	must(t, syscall.Kill(checkpointer, syscall.SIGSTOP))
 	ctx, cancel := context.WithCancel(ctxOf(t))
 	defer cancel()
-	before, ended := len(n.Log(t)), make(chan error, 1)
+	logged, ended := n.FollowLog(t), make(chan error, 1)
 	go func() { _, err := n.Replication.Detach(ctx); ended <- err }()
-	waitFor(t, n.name+" stops", func() bool { return strings.Contains(n.Log(t)[before:], "fast shutdown request") })
+	waitFor(t, n.name+" stops", func() bool { return strings.Contains(logged(), "fast shutdown request") })
 	cancel()
 	if err := <-ended; !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v, want context.Canceled", err)

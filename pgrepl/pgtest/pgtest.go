@@ -423,3 +423,16 @@ func (i *Instance) Log(t testing.TB) string {
 	lines := slices.Collect(strings.Lines(string(text)))
 	return strings.Join(lines[max(0, len(lines)-100):], "")
 }
+
+// FollowLog returns a function that returns all that the server has logged since this call.
+func (i *Instance) FollowLog(t testing.TB) func() string {
+	read := func() []byte {
+		text, err := os.ReadFile(i.LogFile)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return text
+	}
+	before := len(read())
+	return func() string { return string(read()[before:]) }
+}
