@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/packaging"
@@ -26,9 +27,14 @@ func (h *Host) PostgresDropIn() string {
 // cause that.
 func (h *Host) CheckPostgresManaged() error {
 	file := h.PostgresDropIn()
-	if _, err := os.Stat(file); h.Config.Services.Manager == "exec" || !errors.Is(err, fs.ErrNotExist) {
-		return nil
+	// An upgrade replaces the programs first. Its postinst then moves the drop-in from here.
+	former := filepath.Join(h.Layout.Root, "etc/systemd/system", strings.TrimPrefix(file, h.Layout.Units))
+	for _, path := range []string{former, file} {
+		if _, err := os.Stat(path); h.Config.Services.Manager == "exec" || !errors.Is(err, fs.ErrNotExist) {
+			return nil
+		}
 	}
-	return fmt.Errorf("%s: %w: %s is missing. If you deleted that file, create it empty and run 'understudy install-permissions'. "+
+	return fmt.Errorf("%s: %w: its drop-in is missing, so it can start as a second primary. "+
+		"If that file was deleted, run 'install -D /dev/null %s && understudy install-permissions' as root. "+
 		"Otherwise check who changed %s", h.Config.Postgres.Unit, ErrUnmanagedPostgres, file, h.Layout.Membership())
 }

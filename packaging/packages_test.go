@@ -204,17 +204,19 @@ func (h *host) upgradeWithTypo(deb string) {
 }
 
 // upgrade checks that an upgrade restarts every daemon, but neither the unchanged Consul nor
-// PostgreSQL. The node stays active, and the drop-in for PostgreSQL's unit is updated.
+// PostgreSQL. The node stays active, and the drop-in for PostgreSQL's unit is updated. It also moves
+// from the folder that former versions used.
 func (h *host) upgrade(deb string) {
 	h.t.Helper()
-	guard := "/etc/systemd/system/" + h.postgres + ".d/understudy.conf"
+	guard := "/etc/systemd/system.attached/" + h.postgres + ".d/understudy.conf"
+	former := "/etc/systemd/system/" + h.postgres + ".d"
 	text := h.do("cat " + guard)
-	h.do("sed --in-place s/RestartSec=1$/RestartSec=7/ " + guard + "; systemctl daemon-reload")
+	h.do("sed --in-place s/RestartSec=1$/RestartSec=7/ " + guard + "; mv " + filepath.Dir(guard) + " " + former + "; systemctl daemon-reload")
 	units := append(packaging.Daemons(), h.postgres)
 	before := h.pids(units)
 	h.apt("install", filepath.Join(packages, filepath.Base(deb)))
 	after := h.pids(units)
-	h.is("the drop-in", h.do("cat "+guard), text)
+	h.is("the drop-in", h.do("test ! -e "+former+"; cat "+guard), text)
 	if said := h.do("journalctl --unit=understudy-handler-runner"); strings.Contains(said, "updated the drop-in") {
 		h.t.Errorf("systemd was reloaded while nobody renewed the lease:\n%s", said)
 	}
@@ -283,7 +285,7 @@ func (h *host) purge() {
 	h.do("test ! -e /usr/lib/understudy; test -e /etc/logrotate.d/understudy; test -e /etc/understudy/understudy.yaml")
 	h.do("echo mine >/var/lib/understudy/somebody; echo stale >/var/lib/understudy/handler.json")
 	said := h.apt("purge", "understudy")
-	h.is("what is left", h.do(`find /var/lib/understudy -type f | sort; ls -d /etc/understudy /var/log/understudy /run/understudy /etc/logrotate.d/understudy /etc/systemd/system/*/understudy* 2>/dev/null || true`),
+	h.is("what is left", h.do(`find /var/lib/understudy -type f | sort; ls -d /etc/understudy /var/log/understudy /run/understudy /etc/logrotate.d/understudy /etc/systemd/system*/*/understudy* 2>/dev/null || true`),
 		`/var/lib/understudy/divergence/one/rows.jsonl
 /var/lib/understudy/file-sync/versions/data/replaced/file
 /var/lib/understudy/somebody

@@ -12,11 +12,16 @@ type Layout struct {
 	Root   string // "/" on a real host
 	Config string // understudy.yaml
 	SSL    string // cluster-ssl: certificates and keys
-	Units  string // unit files and their drop-ins
+	Units  string // our drop-ins; see dropIns
 	State  string // state that survives a reboot
 	Run    string // state that must not survive a reboot
 	Log    string // cluster.log
 }
+
+// dropIns is in systemd's search path. 'systemctl revert' would delete a drop-in in
+// /etc/systemd/system. /usr may be read-only, and /usr/local may be mounted after systemd has
+// loaded the units.
+const dropIns = "etc/systemd/system.attached"
 
 // Paths returns the layout under root; an empty root is "/".
 func Paths(root string) Layout {
@@ -28,7 +33,7 @@ func Paths(root string) Layout {
 		Root:   at("/"),
 		Config: at("etc/understudy/understudy.yaml"),
 		SSL:    at("etc/understudy/cluster-ssl"),
-		Units:  at("etc/systemd/system"),
+		Units:  at(dropIns),
 		State:  at("var/lib/understudy"),
 		Run:    at("run/understudy"),
 		Log:    at("var/log/understudy"),

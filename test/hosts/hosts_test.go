@@ -223,6 +223,11 @@ func (h *testCluster) allGoDown() {
 	before := h.healthy()
 	ctx := h.t.Context()
 	s := before.Standbys()
+	// Our drop-ins must survive this. checkUnits looks again after the boot.
+	units := h.postgresUnit() + " understudy-file-sync"
+	if got := h.script(s[0], "sudo systemctl revert "+units+"; systemctl show --property=DropInPaths "+units); strings.Count(got, "/understudy.conf") != 2 {
+		h.t.Fatalf("systemctl revert has deleted a drop-in:\n%s", got)
+	}
 	for _, err := range []error{h.ByName[s[0]].PowerOff(ctx), h.ByName[before.Active].PowerCut(ctx), h.ByName[s[1]].PowerOff(ctx)} {
 		must(h.t, err)
 	}
