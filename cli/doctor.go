@@ -194,7 +194,11 @@ func outcome(good string, err error) (findings []finding) {
 	return findings
 }
 
+// checkDaemons reports a missing drop-in alone, because the daemons cannot start without it.
 func checkDaemons(ctx context.Context, h *node.Host) error {
+	if err := h.CheckPostgresManaged(); err != nil && h.Record.Node.Kind.HasDatabase() {
+		return err
+	}
 	var problems []error
 	units := h.Units()
 	for _, unit := range membership.Daemons(h.Record.Node.Kind) {

@@ -41,6 +41,26 @@ func TestForgedRecordGetsNoOtherDatabase(t *testing.T) {
 	}
 }
 
+// A daemon may restart during an upgrade, before the package has moved the drop-in.
+func TestDropInOfFormerVersionCounts(t *testing.T) {
+	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
+	h.Config.Postgres = config.DebianPostgres(15)
+	file := filepath.Join(h.Layout.Root, "etc/systemd/system/postgresql@15-main.service.d/understudy.conf")
+	if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, nil, 0o644), h.CheckPostgresManaged()); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestDoctorNamesMissingDropIn(t *testing.T) {
+	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
+	h.Config.Postgres = config.DebianPostgres(15)
+	h.Record.Node.Kind = cluster.Manager
+	err := checkDaemons(t.Context(), h)
+	if !errors.Is(err, node.ErrUnmanagedPostgres) || !strings.Contains(err.Error(), h.PostgresDropIn()+" && understudy install-permissions") {
+		t.Errorf("the error is %v", err)
+	}
+}
+
 // A leader unit must not run on a runner, whatever its record says.
 func TestOnlyManagersMayStartLeaderUnits(t *testing.T) {
 	for _, c := range []struct {
