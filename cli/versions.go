@@ -135,7 +135,7 @@ func printSkipped(w io.Writer, path cluster.FilePath, skipped []cluster.FileVers
 	if len(skipped) == 0 {
 		return
 	}
-	fmt.Fprintf(w, "warning: skipped %s, which the cluster never had:\n", cluster.Plural(len(skipped), "local version"))
+	fmt.Fprintf(w, "warning: skipped %s:\n", cluster.Plural(len(skipped), "local version"))
 	for _, v := range skipped[:min(len(skipped), maxLines)] {
 		fmt.Fprintf(w, "  %s on %s\n", printable(v.ID), printable(v.Node))
 	}
@@ -143,7 +143,8 @@ func printSkipped(w io.Writer, path cluster.FilePath, skipped []cluster.FileVers
 		fmt.Fprintf(w, "  ...; 'understudy files versions %s' marks them all with \"changed there\"\n", printable(path))
 	}
 	fmt.Fprintln(w, "If a file has only local versions, run 'understudy files restore FILE'. Otherwise copy the version\n"+
-		"from /var/lib/understudy/file-sync/versions/FOLDER on its node into the folder on the active node.")
+		"from /var/lib/understudy/file-sync/versions/FOLDER on its node into the folder on the active node.\n"+
+		"Write it there as the folder's owner: root would follow that user's links.")
 }
 
 // printOverwritten names the restored files of which the active node has kept a new version.

@@ -25,8 +25,8 @@ func TestRestoreNamesSkippedLocalVersions(t *testing.T) {
 		at   time.Time
 		want string
 	}{
-		{"/data", time.Time{}, "2 local versions, which the cluster never had:\n  local/d/only on a\n  local/both on a\nIf"},
-		{"/data/both", time.Time{}, "1 local version, which the cluster never had:\n  local/both on a\nIf"},
+		{"/data", time.Time{}, "2 local versions:\n  local/d/only on a\n  local/both on a\nIf"},
+		{"/data/both", time.Time{}, "1 local version:\n  local/both on a\nIf"},
 		{"/data/d/only", time.Time{}, ""},
 		{"/data", now.Add(time.Hour), ""},
 	} {
