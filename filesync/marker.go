@@ -164,7 +164,7 @@ func (s *session) syncChanges(root *tree.Dir, names map[string]bool) error {
 }
 
 // touchMarker writes to the folder's disk, by changing the marker's ctime. With refresh, it also
-// sets the other times of the marker and of its directory, so that a cleanup by age spares them.
+// renews aged times of the marker and of its directory, so that a cleanup by age spares them.
 // That must wait until the first scan has ended, because that scan needs markerTime.
 func (s *session) touchMarker(refresh bool) error {
 	root, err := s.openRoot()
@@ -178,13 +178,20 @@ func (s *session) touchMarker(refresh bool) error {
 	}
 	defer file.Close()
 	_ = file.Chown(-1, -1) // some network file systems refuse it
-	if refresh {
+	if refresh && s.markerHasAged() {
 		_, _ = root.Touch(s.marker()), root.Touch(folders.MarkerDir) // likewise
 	}
 	if err := file.Sync(); err != nil {
 		return s.explain(err)
 	}
 	return nil
+}
+
+// markerHasAged reports whether the marker needs new times. They must be rare, because they move
+// markerTime, and wake every program that watches the folder.
+func (f *folder) markerHasAged() bool {
+	info, err := os.Lstat(path.Join(f.Path, folders.MarkerDir))
+	return err == nil && time.Since(info.ModTime()).Abs() > 10*time.Minute
 }
 
 func (f *folder) marker() string { return folders.Marker(f.ID) }
@@ -251,7 +258,7 @@ func (f *folder) markerFile() (m markerFile) {
 	return m
 }
 
-// markerTime returns when a session last recorded a change on disk, or was still watching for one.
+// markerTime returns when a session last recorded a change on disk, or refreshed the marker.
 func (f *folder) markerTime() time.Time {
 	info, err := os.Lstat(path.Join(f.Path, f.marker()))
 	if err != nil {

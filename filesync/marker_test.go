@@ -32,6 +32,28 @@ func TestACleanupByAgeSparesTheMarker(t *testing.T) {
 	}
 }
 
+// New times wake every program that watches the folder, such as a systemd path unit. They also make
+// an edit that no scan has found look older than a lost index.
+func TestAProbeLeavesFreshTimesAlone(t *testing.T) {
+	_, s := running(t, "a")
+	a := s[0]
+	a.sendTo()
+	minuteAgo := time.Now().Add(-time.Minute).Truncate(time.Second)
+	names := []string{folders.MarkerDir, folders.Marker("data")}
+	for _, name := range names {
+		must(t, os.Chtimes(a.path(name), minuteAgo, minuteAgo))
+	}
+	session, _ := a.engine.folders[0].state()
+	must(t, session.probeDisk())
+	for _, name := range names {
+		info, err := os.Lstat(a.path(name))
+		must(t, err)
+		if !info.ModTime().Equal(minuteAgo) {
+			t.Errorf("%s has a new time", name)
+		}
+	}
+}
+
 // After a fault, the node writes to the marker before its first scan. That must not make the
 // application's latest files look older than the lost index.
 func TestAFaultAndALostIndexRevertNoNewFile(t *testing.T) {
@@ -43,6 +65,7 @@ func TestAFaultAndALostIndexRevertNoNewFile(t *testing.T) {
 	b.fails("marker")
 	b.stop()
 	must(t, os.Rename(b.path("../marker"), b.path(".stfolder")))
+	must(t, os.Chtimes(b.path(".stfolder"), time.Time{}, time.Now().Add(-time.Hour))) // a refresh is due
 	must(t, os.RemoveAll(b.opts.StateDir+"/index"))
 	st.activate("b", 2)
 	time.Sleep(2 * clockTick)
