@@ -142,7 +142,7 @@ func (r *runner) status(ctx context.Context) backups.Node {
 	n := backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx) + ", session " + pgbackrest.SessionVersion,
 		Foreign: wal.Timeline(r.foreign.Load()), IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
 	if conf := r.host.Config.Backup; conf != nil {
-		n.Repository = strings.TrimRight(conf.Repository, "/")
+		n.Repository, n.KeepDays = strings.TrimRight(conf.Repository, "/"), conf.KeepDays
 	}
 	roots, err := r.observeRoots(ctx, files)
 	n.Roots, n.IsCurrent = roots.Checksum(), n.IsCurrent && err == nil && roots.AreSynced()

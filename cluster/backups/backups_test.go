@@ -228,8 +228,10 @@ func TestManagersWithDifferentRepositories(t *testing.T) {
 		"another":          {Node{Seen: noon, Repository: "/mnt/old"}, "the managers name different repositories: /mnt/new on alpha, /mnt/old on beta"},
 		"a silent node":    {Node{Seen: minute(-1), Repository: "/mnt/old"}, ""},
 		"an older release": {Node{Seen: noon}, ""},
+		"the same days":    {Node{Seen: noon, Repository: "/mnt/new", KeepDays: 90}, ""},
+		"other days":       {Node{Seen: noon, Repository: "/mnt/new", KeepDays: 14}, "the managers have different values of keep_days: 90 on alpha, 14 on beta"},
 	} {
-		s := State{Since: noon, Nodes: map[string]Node{"alpha": {Seen: noon, Repository: "/mnt/new"}, "beta": c.beta}}
+		s := State{Since: noon, Nodes: map[string]Node{"alpha": {Seen: noon, Repository: "/mnt/new", KeepDays: 90}, "beta": c.beta}}
 		if got := s.Report(true, noon).Problem; got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}

@@ -102,6 +102,7 @@ type Node struct {
 	Roots     string    `json:"roots,omitempty"`   // see Roots.Checksum; empty from an older release
 
 	Repository string       `json:"repository,omitempty"` // empty without one, and from an older release
+	KeepDays   int          `json:"keep_days,omitempty"`  // zero in the same cases
 	Foreign    wal.Timeline `json:"foreign,omitempty"`    // a timeline that somebody else has archived
 
 	// Version is that of pgBackRest and of its session. A standby needs the same as the active node.
@@ -323,24 +324,29 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 			problems = append(problems, fmt.Sprintf("%s cannot use the repository: %s", name, n.Problem))
 		}
 	}
-	r.Problem = cmp.Or(append(problems, s.differentRepositories(now))...)
+	// With different repositories, all backups would succeed, but no repository would have them all.
+	// The lowest keep_days would decide when backups are deleted.
+	r.Problem = cmp.Or(append(problems,
+		describeDifferent(s, now, "the managers name different repositories", func(n Node) string { return n.Repository }),
+		describeDifferent(s, now, "the managers have different values of keep_days", func(n Node) int { return n.KeepDays }))...)
 	return r
 }
 
-// differentRepositories returns a problem if the managers do not all write to one repository. Their
-// backups would succeed, but no repository would have them all.
-func (s State) differentRepositories(now time.Time) string {
+// describeDifferent returns the problem with each manager's value of a setting, or "" if they
+// agree. It ignores silent nodes, and those that report no value.
+func describeDifferent[T comparable](s State, now time.Time, problem string, setting func(Node) T) string {
 	var named []string
-	distinct := map[string]bool{}
+	var none T
+	distinct := map[T]bool{}
 	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
-		if n := s.Nodes[name]; n.IsAlive(now) && n.Repository != "" {
-			named, distinct[n.Repository] = append(named, n.Repository+" on "+name), true
+		if n := s.Nodes[name]; n.IsAlive(now) && setting(n) != none {
+			named, distinct[setting(n)] = append(named, fmt.Sprintf("%v on %s", setting(n), name)), true
 		}
 	}
 	if len(distinct) < 2 {
 		return ""
 	}
-	return "the managers name different repositories: " + strings.Join(named, ", ")
+	return problem + ": " + strings.Join(named, ", ")
 }
 
 // problem says that the last run of a task has failed or is too old, or returns "". A task may be
