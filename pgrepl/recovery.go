@@ -30,6 +30,7 @@ type Recovered struct {
 	End        wal.LSN   // where the last record begins that recovery has read
 	OutOfWAL   bool      // the WAL ended before the target
 	ByLSN      bool      // the target was an LSN instead of a time
+	LacksRole  bool      // AdminRole cannot log in, as after a teardown
 
 	// HalfDropped names the databases that a DROP DATABASE has destroyed without a commit. Recovery
 	// to a time replays everything before the next commit, so the drop may be from after that time.
@@ -112,7 +113,7 @@ func (s *Scratch) recoverTo(ctx context.Context, r Recovery, last wal.LSN, next 
 		case got.OutOfWAL: // stop at that record, because more WAL may have been archived meanwhile
 			var again Recovered
 			again, err = s.promoteAt(ctx, r, setting{"recovery_target_lsn", got.End.String()})
-			got.LastXID, got.HalfDropped, got.MissingLocales = again.LastXID, again.HalfDropped, again.MissingLocales
+			got.LacksRole, got.LastXID, got.HalfDropped, got.MissingLocales = again.LacksRole, again.LastXID, again.HalfDropped, again.MissingLocales
 		}
 		return err
 	})
@@ -161,11 +162,12 @@ const afterRecoverySQL = `select coalesce((pg_last_committed_xact()).xid::text::
 // promoteAt recovers to a target, and promotes the server there.
 func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target ...setting) (Recovered, error) {
 	var xid uint32
+	var lacksRole bool
 	var halfDropped, missingLocales []string
 	// Without hot_standby, the server accepts sessions only after its promotion.
 	got, err := s.recover(ctx, r, append([]setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}}, target...), func() error {
 		err := s.sessions.row(ctx, afterRecoverySQL, nil, &xid, &halfDropped)
-		if hasNoRole(err) {
+		if lacksRole = hasNoRole(err); lacksRole {
 			return nil // no cluster ran at that time
 		}
 		if err == nil {
@@ -173,7 +175,7 @@ func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target ...setting) 
 		}
 		return err
 	})
-	got.LastXID, got.HalfDropped, got.MissingLocales = xid, halfDropped, missingLocales
+	got.LacksRole, got.LastXID, got.HalfDropped, got.MissingLocales = lacksRole, xid, halfDropped, missingLocales
 	return got, err
 }
 

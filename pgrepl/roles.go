@@ -8,6 +8,7 @@ import (
 
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
+	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // EnsureRoles creates understudy's two roles, with the privileges that pg_rewind needs on its
@@ -22,6 +23,13 @@ func (s *Setup) EnsureRoles(ctx context.Context) (err error) {
 		return s.singleUser(ctx, rolesSQL)
 	}
 	return s.sessions.restoreRoles(ctx)
+}
+
+// CreateRoles is EnsureRoles for a recovered database. Its WAL goes to the new timeline, which
+// nobody has archived yet. Single-user mode would write it without the cluster's settings.
+func (s *Scratch) CreateRoles(ctx context.Context) error {
+	return s.client(ctx, command.Op{Label: "create the roles of understudy", Env: pinned.Env(), In: strings.NewReader(rolesSQL),
+		Argv: []string{"psql", "-Xq", "--set=ON_ERROR_STOP=1", "--dbname=postgres"}})
 }
 
 // restoreRoles restores what ReplicaRole lacks, and the login of AdminRole, for which it needs a

@@ -128,7 +128,12 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 	if err != nil {
 		return err
 	}
-	scratch.Close()
+	defer scratch.Close()
+	if p.Registry != nil && got.LacksRole { // on other hosts, "cluster start" creates them
+		if err := scratch.CreateRoles(ctx); err != nil {
+			return err
+		}
+	}
 	if p.Registry == nil || !got.OutOfWAL || p.point.IsDiscarded() { // no more of that WAL will come
 		return nil
 	}
