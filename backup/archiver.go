@@ -20,7 +20,8 @@ const pushTimeout = 2 * time.Minute
 // archiver keeps WAL on every manager until the archive has it, and copies it there while this node
 // is active. A new active node continues where the former one stopped, with the WAL that it
 // received as a standby. Only the node that has opened a timeline to clients, or a successor,
-// archives its segments, so no two nodes ever write different data under one name.
+// archives its segments, so no two nodes write different records under one name. Both may archive
+// the same segment, so a successor must send the same bytes too.
 type archiver struct {
 	*runner
 
@@ -101,6 +102,11 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 	if err != nil {
 		return err
 	}
+	push := func(file string) error {
+		ctx, cancel := context.WithTimeout(ctx, pushTimeout)
+		defer cancel()
+		return repo.Database.Push(ctx, file)
+	}
 	skipped, hasHistory := false, wal.Timeline(1) // the first timeline needs none
 	for s := branch.SegmentAt(from, a.size); s.End().LSN <= flushed && a.isActive(epoch); s = branch.SegmentAt(s.End().LSN, a.size) {
 		if _, err := os.Stat(a.pg.Backups.WALFile(s.Name())); errors.Is(err, fs.ErrNotExist) {
@@ -108,12 +114,17 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 			continue
 		}
 		if s.Timeline != hasHistory {
-			if err := a.push(ctx, repo, s.Timeline.HistoryFile()); err != nil {
+			if err := push(a.pg.Backups.WALFile(s.Timeline.HistoryFile())); err != nil {
 				return err
 			}
 			hasHistory = s.Timeline
 		}
-		if err := a.push(ctx, repo, s.Name()); err != nil {
+		if s.Timeline == branch.Timeline {
+			err = push(a.pg.Backups.WALFile(s.Name()))
+		} else {
+			err = a.pg.Data.WithPrimaryCopy(s, push)
+		}
+		if err != nil {
 			return err
 		}
 		if err := a.publish(ctx, epoch, func(archive *backups.Archive) {
@@ -170,13 +181,6 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 		return 0, err
 	}
 	return end.LSN, a.publish(ctx, seen.view.Leader.Epoch, func(archive *backups.Archive) { archive.End = end })
-}
-
-// push copies a segment or a history file.
-func (a *archiver) push(ctx context.Context, repo *Repository, name string) error {
-	ctx, cancel := context.WithTimeout(ctx, pushTimeout)
-	defer cancel()
-	return repo.Database.Push(ctx, a.pg.Backups.WALFile(name))
 }
 
 // publish changes the state of the archive in Consul, unless a later active node has done so.

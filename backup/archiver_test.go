@@ -2,6 +2,7 @@ package backup
 
 import (
 	"context"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -117,5 +119,44 @@ func TestBackupFailsWithoutHistory(t *testing.T) {
 	_, err := n.backUpDatabase(t.Context(), n.repo, Contents{}, n.task)
 	if !strings.Contains(errorText(err), "history of timeline 2") {
 		t.Errorf("no restore can use the backup, and the error is %v", err)
+	}
+}
+
+// A standby is promoted while the zeros after a switch record are on their way, so its segment ends
+// in the pages of a recycled file. The former active node archives its own copy, and dies before it
+// tells Consul.
+func TestTwoNodesArchiveASwitchedSegment(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.3"), t.Context()
+	must(t, n.step(ctx))
+	// segment returns the former node's copy of a new segment, and a step of the new active node.
+	segment := func(changeAt int) (former string, archive func() error) {
+		n.execute(t, "select pg_logical_emit_message(true, 'test', repeat('x', 30000))")
+		s := backups.Branch{Timeline: 2}.SegmentAt(n.pg.Monitor.Observe(ctx).Position.LSN, n.size)
+		n.fillSegment(t)
+		file, former := n.pg.Backups.WALFile(s.Name()), filepath.Join(pgtest.Dir(t), s.Name())
+		data, err := os.ReadFile(file)
+		must(t, errors.Join(err, os.WriteFile(former, data, 0o644)))
+		data[changeAt]++
+		must(t, os.WriteFile(file, data, 0o600))
+		n.update(t, func(state *backups.State) { state.Archive.End = s.Begin() })
+		return former, func() error {
+			return n.archive(ctx, 2, backups.Branch{Timeline: 3, History: wal.History{{Timeline: 2, LSN: s.End().LSN}}}, s.End().LSN)
+		}
+	}
+	inTail, inRecord := int(n.size-1), 20000
+
+	former, archive := segment(inTail)
+	if err := errors.Join(n.repo.Database.Push(ctx, former), archive()); err != nil {
+		t.Errorf("the former node is first: %v", err)
+	}
+	former, archive = segment(inTail)
+	if err := errors.Join(archive(), n.repo.Database.Push(ctx, former)); err != nil {
+		t.Errorf("the former node is late: %v", err)
+	}
+	former, archive = segment(inRecord)
+	must(t, n.repo.Database.Push(ctx, former))
+	if err := archive(); !strings.Contains(errorText(err), "different checksum") {
+		t.Errorf("the records differ: got %v, want a refusal", err)
 	}
 }
