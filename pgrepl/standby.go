@@ -209,7 +209,7 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	return p, nil
 }
 
-// replayConflictTimeout is how long a session may block replay during a detach or a promotion.
+// replayConflictTimeout is how often a detach or a promotion ends the sessions that block replay.
 const replayConflictTimeout = 100 * time.Millisecond
 
 const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote(wait => false))::text else 'done' end`
