@@ -8,8 +8,11 @@ DIST    ?= $(CURDIR)/dist
 FORMATS := deb rpm
 GO      := go
 PACKAGES ?= ./...
-BUILD   := CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
+BUILD   := $(GO) build -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
 export PATH := $(BIN):$(PATH)
+# The programs, vet and the tests share these settings, so a bare machine compiles each package once.
+export CGO_ENABLED := 0
+export GOFLAGS := $(sort $(shell $(GO) env GOFLAGS) -trimpath)
 # The Debian of the lab's machines: bookworm (12) or trixie (13).
 RELEASE ?= bookworm
 export UNDERSTUDY_LAB_RELEASE := $(RELEASE)

@@ -26,8 +26,9 @@ func build(t *testing.T, dir string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	out, err := exec.Command("go", "build", "-o", dir+"/", "../../cmd/...", "../../example/notes").CombinedOutput()
-	if err != nil {
+	build := exec.Command("go", "build", "-o", dir+"/", "../../cmd/...", "../../example/notes")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as "make build", whose compiled packages it reuses
+	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build: %v: %s", err, out)
 	}
 	return dir
