@@ -32,7 +32,10 @@ func guard(h *node.Host) error {
 	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
 		return fmt.Errorf("install the drop-in for PostgreSQL's unit: %w", err)
 	}
-	return statefile.WriteText(file, text, 0o644)
+	if err := statefile.WriteText(file, text, 0o644); err != nil {
+		return err
+	}
+	return removeDropIns(h.FormerPostgresDropIn()) // it would hide ours
 }
 
 // RenewGuard updates the drop-in to this version's. It takes effect when PostgreSQL next starts. A
@@ -46,10 +49,13 @@ func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
 		return false, fmt.Errorf("read the drop-in for PostgreSQL's unit: %w", err)
 	}
 	text, err := guardText(h)
-	if err != nil || bytes.Equal(old, text) {
+	if err != nil {
 		return false, err
 	}
-	if err := statefile.WriteText(h.PostgresDropIn(), text, 0o644); err != nil {
+	if _, err := os.Lstat(h.FormerPostgresDropIn()); err != nil && bytes.Equal(old, text) {
+		return false, nil
+	}
+	if err := guard(h); err != nil {
 		return false, err
 	}
 	return true, h.Units().Reload(ctx)
@@ -57,7 +63,11 @@ func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
 
 // unguard removes the drop-ins of a member.
 func unguard(h *node.Host) error {
-	for _, file := range []string{h.PostgresDropIn(), foldersDropIn(h)} {
+	return removeDropIns(h.FormerPostgresDropIn(), h.PostgresDropIn(), foldersDropIn(h))
+}
+
+func removeDropIns(files ...string) error {
+	for _, file := range files {
 		if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("remove a drop-in: %w", err)
 		}

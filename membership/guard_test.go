@@ -69,6 +69,35 @@ func TestGuard(t *testing.T) {
 	}
 }
 
+// systemd reads only one drop-in of a name, and prefers the one in /etc/systemd/system.
+func TestNothingHidesGuard(t *testing.T) {
+	t.Setenv("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent") // never reload this machine's systemd
+	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
+	h.Config.Postgres = config.DebianPostgres(15)
+	hiding := filepath.Join(h.Layout.Root, "etc/systemd/system/postgresql@15-main.service.d/understudy.conf")
+	wantGone := func(after string) {
+		t.Helper()
+		if _, err := os.Stat(filepath.Dir(hiding)); !errors.Is(err, fs.ErrNotExist) {
+			t.Errorf("the folder is left after %s: %v", after, err)
+		}
+	}
+	touch(t, hiding)
+	if err := guard(h); err != nil {
+		t.Fatal(err)
+	}
+	wantGone("guard")
+	touch(t, hiding)
+	if renewed, err := RenewGuard(t.Context(), h); !renewed {
+		t.Errorf("the drop-in was not renewed: %v", err)
+	}
+	wantGone("RenewGuard")
+	touch(t, hiding)
+	if err := unguard(h); err != nil {
+		t.Fatal(err)
+	}
+	wantGone("unguard")
+}
+
 // A dev node has a unit of its own.
 func TestGuardOfDevNode(t *testing.T) {
 	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}

@@ -20,6 +20,12 @@ func (h *Host) PostgresDropIn() string {
 	return filepath.Join(h.Layout.Units, cluster.UnitName(h.Config.Postgres.Unit)+".d", filepath.Base(packaging.PostgresDropIn))
 }
 
+// FormerPostgresDropIn returns the path that former versions used. If a file is there, systemd
+// reads it instead of PostgresDropIn.
+func (h *Host) FormerPostgresDropIn() string {
+	return filepath.Join(h.Layout.Root, "etc/systemd/system", strings.TrimPrefix(h.PostgresDropIn(), h.Layout.Units))
+}
+
 // CheckPostgresManaged fails if PostgreSQL's unit lacks the drop-in, which only root can write. The
 // record proves nothing: the user understudy can change its kind and its version of PostgreSQL.
 //
@@ -27,9 +33,8 @@ func (h *Host) PostgresDropIn() string {
 // cause that.
 func (h *Host) CheckPostgresManaged() error {
 	file := h.PostgresDropIn()
-	// An upgrade replaces the programs first. Its postinst then moves the drop-in from here.
-	former := filepath.Join(h.Layout.Root, "etc/systemd/system", strings.TrimPrefix(file, h.Layout.Units))
-	for _, path := range []string{former, file} {
+	// An upgrade replaces the programs first. Its postinst then moves the drop-in.
+	for _, path := range []string{h.FormerPostgresDropIn(), file} {
 		if _, err := os.Stat(path); h.Config.Services.Manager == "exec" || !errors.Is(err, fs.ErrNotExist) {
 			return nil
 		}
