@@ -125,7 +125,10 @@ func parseControlData(text string) (ControlData, error) {
 // The error wraps fs.ErrNotExist if there is no data directory.
 func (u *systemUser) systemID(dataDir string) (string, error) {
 	var f *os.File
-	if err := u.Do(func() (err error) { f, err = os.Open(filepath.Join(dataDir, "global", "pg_control")); return err }); err != nil {
+	if err := u.Do(func() (err error) {
+		f, err = command.OpenRegular(filepath.Join(dataDir, "global", "pg_control"), os.O_RDONLY)
+		return err
+	}); err != nil {
 		return "", fmt.Errorf("read system identifier: %w", err)
 	}
 	defer f.Close()

@@ -50,7 +50,7 @@ func (u *systemUser) replaceEvenIfFull(file, text string, mode os.FileMode) (syn
 
 // overwrite durably changes a file in place. If the text does not fit, the file keeps its meaning.
 func overwrite(file, text string) error {
-	f, err := os.OpenFile(file, os.O_WRONLY|os.O_SYNC, 0)
+	f, err := command.OpenRegular(file, os.O_WRONLY|os.O_SYNC)
 	if err != nil {
 		return err
 	}

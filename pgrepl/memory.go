@@ -11,6 +11,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // The layout, in PostgreSQL 15 to 17, of the shared memory header (PGShmemHeader in pg_shmem.h) and
@@ -63,7 +65,7 @@ func ignore(err error, harmless ...syscall.Errno) error {
 // segmentOf reads the shared memory ID from postmaster.pid, which a killed server leaves behind.
 // The seventh line holds the segment's key and ID.
 func segmentOf(dataDir string) (id int, ok bool) {
-	text, err := os.ReadFile(filepath.Join(dataDir, "postmaster.pid"))
+	text, err := command.ReadRegular(filepath.Join(dataDir, "postmaster.pid"))
 	if err != nil {
 		return 0, false
 	}

@@ -82,6 +82,36 @@ func TestRootDeletesNoScratchDirectoryBehindALink(t *testing.T) {
 	must(t, err)
 }
 
+// /dev/null stands for /dev/tty. Every user may open it, and in root's process it is root's
+// terminal.
+func TestLinksLeadToNoDevice(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.62.3.189")
+	dir := n.Instance.DataDir
+	link := func(name string) string {
+		file := filepath.Join(dir, name)
+		must(t, os.RemoveAll(file))
+		must(t, os.Symlink("/dev/null", file))
+		return file
+	}
+	link("pg_wal/00000002.history")
+	if _, err := n.Data.History(ctxOf(t), 2); err == nil {
+		t.Error("History reads a device")
+	}
+	if n.Copier.AddToHistory(dir, 2, "# comment") == nil {
+		t.Error("AddToHistory reads a device")
+	}
+	scratch, err := n.NewScratch(dir+".restore", 0)
+	must(t, err)
+	defer scratch.Close()
+	dir = scratch.DataDir
+	file := link("postgresql.conf")
+	must(t, scratch.MakeStandalone())
+	if text, _ := os.ReadFile(file); len(text) == 0 {
+		t.Error("a scratch server's file is written to a device")
+	}
+}
+
 // Errors reach the log and Consul, and the mark of a complete copy holds eight bytes of pg_control.
 func TestLinksInTheDataDirectoryRevealNoSecret(t *testing.T) {
 	t.Parallel()

@@ -93,9 +93,9 @@ func (s *Scratch) writeConf(dir, settings string) error {
 		s.write(filepath.Join(dir, "pg_hba.conf"), "local all all trust\n"), s.write(filepath.Join(dir, "pg_ident.conf"), ""))
 }
 
-// write acts as PostgreSQL's user, who may have put links into the directory.
+// write replaces a link, which PostgreSQL's user may have put into the directory.
 func (s *Scratch) write(file, text string) error {
-	return s.user.Do(func() error { return os.WriteFile(file, []byte(text), 0o600) })
+	return s.user.writeFile(file, text, 0o600)
 }
 
 // MakeStandalone configures the directory for pg_ctl. Its socket will be inside it.
@@ -185,7 +185,7 @@ func refusal(err error) *pgconn.PgError {
 func (cp *Copier) AddToHistory(dir string, tl wal.Timeline, comment string) error {
 	return cp.user.Do(func() error {
 		file := filepath.Join(dir, "pg_wal", tl.HistoryFile())
-		text, err := os.ReadFile(file)
+		text, err := cp.user.ReadFile(file)
 		if isMissing(err) {
 			return nil
 		}

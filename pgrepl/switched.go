@@ -34,7 +34,9 @@ func (d *DataDir) WithPrimaryCopy(s backups.Segment, do func(file string) error)
 	dir := d.cfg.DataDir + ".archive" // backup-runner's TMPDIR is too small
 	file = filepath.Join(dir, s.Name())
 	defer func() { _ = d.user.removeAll(dir) }()
-	if err := d.user.Do(func() error { return errors.Join(os.MkdirAll(dir, 0o700), os.WriteFile(file, data, 0o600)) }); err != nil {
+	if err := d.user.Do(func() error {
+		return errors.Join(os.MkdirAll(dir, 0o700), d.user.writeFile(file, string(data), 0o600))
+	}); err != nil {
 		return err
 	}
 	return do(file)

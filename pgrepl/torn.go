@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // A primary flushes each full segment, even in the middle of a record. If it dies then, the WAL
@@ -95,7 +96,7 @@ func (w walFiles) headerSize(page wal.LSN) wal.LSN {
 
 // readPage returns the page that begins at an LSN, or nil if the file has not received it.
 func (w walFiles) readPage(name string, at wal.LSN) ([]byte, error) {
-	f, err := os.Open(filepath.Join(w.dir, name))
+	f, err := command.OpenRegular(filepath.Join(w.dir, name), os.O_RDONLY)
 	if err != nil {
 		return nil, err
 	}
@@ -161,7 +162,7 @@ func (w walFiles) lacksSegment(start, end wal.LSN) bool {
 
 // erase sets the length of a record to zero, which marks the end of WAL.
 func (w walFiles) erase(start wal.LSN) error {
-	f, err := os.OpenFile(filepath.Join(w.dir, w.name(start)), os.O_WRONLY, 0)
+	f, err := command.OpenRegular(filepath.Join(w.dir, w.name(start)), os.O_WRONLY)
 	if err != nil {
 		return err
 	}

@@ -163,13 +163,47 @@ func (ids effectiveIDs) set() error {
 		setID(unix.SYS_SETRESGID, ids.gid), setID(unix.SYS_SETRESUID, ids.uid))
 }
 
-// ReadFile reads a file with the rights of the Runner's user.
+// ReadFile reads a regular file with the rights of the Runner's user.
 func (r Runner) ReadFile(name string) (text []byte, err error) {
 	err = r.Do(func() (err error) {
-		text, err = os.ReadFile(name)
+		text, err = ReadRegular(name)
 		return err
 	})
 	return text, err
+}
+
+// OpenRegular opens an existing file, and fails unless it is a regular one. Use it for the files of
+// another user, also within Do: a link to /dev/tty leads to this process's terminal, and a FIFO
+// blocks.
+func OpenRegular(name string, flag int) (*os.File, error) {
+	f, err := os.OpenFile(name, flag|unix.O_NONBLOCK|unix.O_NOCTTY, 0)
+	if err != nil {
+		return nil, err
+	}
+	info, err := f.Stat()
+	if err == nil && !info.Mode().IsRegular() {
+		err = &os.PathError{Op: "open", Path: name, Err: errors.New("not a regular file")}
+	}
+	if err != nil {
+		f.Close()
+		return nil, err
+	}
+	return f, nil
+}
+
+// ReadRegular is os.ReadFile with the checks of OpenRegular.
+func ReadRegular(name string) ([]byte, error) {
+	f, err := OpenRegular(name, os.O_RDONLY)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	var text bytes.Buffer
+	if info, err := f.Stat(); err == nil {
+		text.Grow(int(min(info.Size(), 1<<30)) + bytes.MinRead) // it may be a WAL segment
+	}
+	_, err = text.ReadFrom(f)
+	return text.Bytes(), err
 }
 
 // Attr returns the attributes for starting a program as this user. The program gets its own
@@ -208,7 +242,8 @@ type Op struct {
 
 	// If Readable is not nil, the program can read only these files and directories. That needs a
 	// kernel with Landlock. The paths must be clean and absolute. A link allows nothing, and
-	// neither does a directory with a link in its path.
+	// neither does a directory with a link in its path. Such a program also cannot rename or link
+	// a file into another directory.
 	Readable []string
 }
 

@@ -181,3 +181,15 @@ func TestProgramReadsOnlyWhatIsReadable(t *testing.T) {
 		}
 	}
 }
+
+// Landlock treats a rename like a hard link. mv would hide the error by copying.
+func TestARestrictedProgramMovesNothingBetweenDirectories(t *testing.T) {
+	from := filepath.Join(t.TempDir(), "file")
+	if err := os.WriteFile(from, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	_, err := currentUser(t).Run(t.Context(), Op{Argv: []string{"/bin/ln", from, t.TempDir()}, Readable: []string{"/"}})
+	if err == nil || !strings.Contains(err.Error(), "cross-device") {
+		t.Errorf("got %v, want a refusal; does this kernel have Landlock?", err)
+	}
+}
