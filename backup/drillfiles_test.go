@@ -63,11 +63,7 @@ func TestADrillFailsIfADirectoryListingIsDamaged(t *testing.T) {
 	must(t, os.Chmod(packs[0], 0o600))
 	must(t, os.WriteFile(packs[0], pack, 0o600))
 	cause := regexp.MustCompile(`exit status \d: (decrypting blob .* failed|panic: )`) // restic 0.18.0 crashes
-	for _, cache := range []string{"full", "empty"} {
-		got, err := r.drillFiles(t.Context(), b, func(string) {})
-		if err == nil || !cause.MatchString(errorText(err)) {
-			t.Errorf("the cache is %s: got %q and %v, want restic's error", cache, got, err)
-		}
-		must(t, os.RemoveAll(r.Files.CacheDir))
+	if got, err := r.drillFiles(t.Context(), b, func(string) {}); err == nil || !cause.MatchString(errorText(err)) {
+		t.Errorf("got %q and %v, want restic's error", got, err)
 	}
 }

@@ -98,12 +98,11 @@ func Open(h *node.Host) (*Repository, error) {
 			Local: pgbackrest.Server{DataDir: h.Config.Postgres.DataDir, SocketDir: h.SocketDir(), Port: h.Config.Postgres.Port, Role: pgrepl.AdminRole}},
 		Files: &restic.Repository{User: user, Location: filepath.Join(conf.Repository, "files"), Key: key, CacheDir: filepath.Join(h.Layout.Cache(), "restic")},
 	}
-	// Only restic's capability gets it through the parent. PostgreSQL's user must not read the
-	// cache: by a link in the repository, it could make restic copy any file there.
-	if os.MkdirAll(r.Files.CacheDir, 0o700) == nil { // restic works without
-		_ = user.Own(r.Files.CacheDir)
+	if err := r.useS3(conf); err != nil {
+		return r, err
 	}
-	return r, r.useS3(conf)
+	r.Files.PrepareCacheDir()
+	return r, nil
 }
 
 func (r *Repository) useS3(conf *config.Backup) error {

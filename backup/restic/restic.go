@@ -40,7 +40,25 @@ type Repository struct {
 	Key      string
 	Env      []string // credentials
 	CAFile   string   // for S3; empty means the host's CAs
-	CacheDir string
+	CacheDir string   // for temporary files, and for the cache of S3
+}
+
+// usesCache is false for a directory. By a link in it, PostgreSQL's user could make restic copy any
+// file into the cache, which that user owns.
+func (r *Repository) usesCache() bool { return strings.HasPrefix(r.Location, "s3:") }
+
+// PrepareCacheDir creates CacheDir, and deletes a cache that is out of use. It ignores errors,
+// because restic works without the directory.
+func (r *Repository) PrepareCacheDir() {
+	if os.MkdirAll(r.CacheDir, 0o700) != nil || r.User.Own(r.CacheDir) != nil || r.usesCache() {
+		return
+	}
+	entries, _ := os.ReadDir(r.CacheDir)
+	for _, e := range entries {
+		if e.IsDir() { // a file may be a pack of a running restic
+			_ = os.RemoveAll(filepath.Join(r.CacheDir, e.Name()))
+		}
+	}
 }
 
 // ErrEmpty means that the repository does not exist yet, or is not mounted.
@@ -58,6 +76,15 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	if r.CAFile != "" {
 		op.Argv = slices.Concat([]string{"--cacert=" + r.CAFile}, op.Argv)
 	}
+	if !r.usesCache() {
+		op.Argv = slices.Concat([]string{"--no-cache"}, op.Argv)
+	}
+	// restic renames the files that it writes to the repository. With links, PostgreSQL's user could
+	// make it move a directory of that user to a place that only the capability reaches, and follow
+	// it there. Any Landlock ruleset forbids a rename between directories.
+	if writes := !slices.Contains(op.Argv, "--no-lock"); writes && op.Readable == nil {
+		op.Readable = []string{"/"}
+	}
 	op.Argv = slices.Concat([]string{Program}, op.Argv)
 	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD_FILE=/proc/self/fd/0", "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
 	// restic writes its packs to TMPDIR. "rm -rf /tmp/*" on the host deletes a unit's private /tmp.
@@ -72,12 +99,20 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	case errors.Is(err, fs.ErrNotExist):
 		return out, errors.New("restic is not installed; run 'sudo apt-get install pgbackrest restic'")
 	case !errors.As(err, &failed):
+	case hasSkippedFiles(err): // the output has the application's file names
 	case strings.Contains(failed.Output, "wrong password"):
 		return out, backups.ErrWrongKey
 	case missingConfig.MatchString(failed.Output):
 		return out, ErrEmpty
 	}
 	return out, err
+}
+
+// hasSkippedFiles reports whether restic has saved a backup, but could not read all files.
+func hasSkippedFiles(err error) bool {
+	const someFilesUnread = 3
+	var exit *exec.ExitError
+	return errors.As(err, &exit) && exit.ExitCode() == someFilesUnread
 }
 
 // keyFile returns a file in memory that holds the key. A signal can make restic dump core until it
@@ -151,9 +186,7 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 					unreadable = line
 				}
 			}})
-		const someFilesUnread = 3
-		var exit *exec.ExitError
-		if errors.As(err, &exit) && exit.ExitCode() == someFilesUnread {
+		if hasSkippedFiles(err) {
 			return nil
 		}
 		return err
@@ -180,7 +213,7 @@ func repeatIfReplaced(file string, run func() error) error {
 	}
 }
 
-// hostFiles are what restic needs to start, to reach S3 and to name owners. Without a cache, it
+// hostFiles are what restic needs to start, to reach S3 and to name owners. Without CacheDir, it
 // writes its packs to /tmp, which is private in backup-runner's unit.
 var hostFiles = []string{Program, "/lib", "/lib64", "/usr/lib", "/etc/ld.so.cache", "/tmp",
 	"/etc/nsswitch.conf", "/etc/passwd", "/etc/group", "/etc/hosts", "/etc/host.conf", "/etc/gai.conf",

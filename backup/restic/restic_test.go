@@ -257,3 +257,46 @@ func TestADeletedFileIsNotUnreadable(t *testing.T) {
 		}
 	}
 }
+
+// By a link in the repository, PostgreSQL's user could make restic copy any file into a cache.
+func TestADirectoryRepositoryHasNoCache(t *testing.T) {
+	r := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, os.MkdirAll(filepath.Join(r.CacheDir, "of a former build", "snapshots"), 0o700))
+	r.PrepareCacheDir()
+	must(t, r.Init(t.Context()))
+	must(t, r.Backup(t.Context(), backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, r.Location, []string{"config"}, func(string) {}))
+	if cached, err := os.ReadDir(r.CacheDir); err != nil || len(cached) > 0 {
+		t.Errorf("the cache has %v, %v; want nothing", cached, err)
+	}
+}
+
+// Only a race shows that Landlock refuses a rename. But it also refuses the links in /proc of
+// processes outside it, so this test leads restic through one.
+func TestLandlockConfinesTheCommandsThatRename(t *testing.T) {
+	r := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, r.Init(t.Context()))
+	viaProc := *r
+	viaProc.Location = fmt.Sprintf("/proc/%d/root%s", os.Getpid(), r.Location)
+	_, err := viaProc.List(t.Context())
+	must(t, err)
+	if err := viaProc.Delete(t.Context(), func(string) {}); err == nil || !strings.Contains(err.Error(), "permission denied") {
+		t.Errorf("Delete: got %v, want a permission error", err)
+	}
+	viaProc.Location += "/new"
+	if err := viaProc.Init(t.Context()); err == nil || !strings.Contains(err.Error(), "permission denied") {
+		t.Errorf("Init: got %v, want a permission error", err)
+	}
+}
+
+func TestAFileNameDoesNotMeanAWrongKey(t *testing.T) {
+	root, err := os.OpenRoot(t.TempDir())
+	must(t, err)
+	defer root.Close()
+	must(t, root.MkdirAll("wrong password"+strings.Repeat("/"+strings.Repeat("a", 250), 17), 0o755)) // too long for restic
+	r := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, r.Init(t.Context()))
+	err = r.Backup(t.Context(), backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, root.Name(), []string{"wrong password"}, func(string) {})
+	if err == nil || !strings.Contains(err.Error(), "the backup lacks a file") {
+		t.Errorf("got %.200v, want an unreadable file", err)
+	}
+}

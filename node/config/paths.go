@@ -152,7 +152,7 @@ func (l Layout) Alerts() string { return filepath.Join(l.State, "alerts.json") }
 // Users is the monitor's copy of the dashboard's users.
 func (l Layout) Users() string { return filepath.Join(l.State, "users.json") }
 
-// Cache holds restic's cache. It belongs to root.
+// Cache holds restic's temporary files, and its cache for S3. It belongs to root.
 func (l Layout) Cache() string { return filepath.Join(l.Root, "var/cache/understudy") }
 
 // Restore holds the progress of a restore, and the files that restores have replaced. It belongs to
