@@ -129,7 +129,7 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 	return err
 }
 
-// printSkipped names the local versions that a restore has left out. Each may be a file's only copy.
+// printSkipped names the local versions that a restore left out. Each may be a file's only copy.
 func printSkipped(w io.Writer, path cluster.FilePath, skipped []cluster.FileVersion) {
 	const maxLines = 10
 	if len(skipped) == 0 {

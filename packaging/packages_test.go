@@ -204,8 +204,8 @@ func (h *host) upgradeWithTypo(deb string) {
 }
 
 // upgrade checks that an upgrade restarts every daemon, but neither the unchanged Consul nor
-// PostgreSQL. The node stays active, and the drop-in for PostgreSQL's unit is updated. It also moves
-// from the folder that former versions used.
+// PostgreSQL. The node stays active, and the drop-in for PostgreSQL's unit is updated. It also
+// moves from the folder that former versions used.
 func (h *host) upgrade(deb string) {
 	h.t.Helper()
 	guard := "/etc/systemd/system.attached/" + h.postgres + ".d/understudy.conf"
