@@ -1,8 +1,9 @@
 // Package pgrepl is understudy's adapter for PostgreSQL 15 and later. It configures a server for
 // replication and observes it. It clones, promotes, detaches, follows and rewinds.
 //
-// Units start and stop the server; this package does not. Methods work on a stopped server where
-// possible, and return ErrNotRunning otherwise.
+// Normally its unit starts and stops the server. DataDir.StopServer stops it by signal, for a fence
+// that cannot rely on the unit. Methods work on a stopped server where possible, and return
+// ErrNotRunning otherwise.
 //
 // The operator's files are never changed. Settings go to conf.d/understudy.conf and
 // conf.d/understudy-dynamic.conf. Authentication rules and certificates go to the folder
