@@ -244,7 +244,8 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 
 // fence stops PostgreSQL with a fast shutdown, which ends every session and sends all WAL to the
 // connected standbys. After timeout it kills the server. It returns nil only when the server is
-// gone.
+// gone, with one exception: without postgres-helper, it misses a server outside the unit that no
+// observation has found.
 func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error {
 	return d.fenceWith(ctx, timeout, func() {})
 }
