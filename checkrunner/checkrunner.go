@@ -225,7 +225,7 @@ func (r *runner) options() cluster.Options { return r.situation.Load().view.Opti
 
 // ttl returns a check's TTL, with check_ttl_multiplier applied.
 func (r *runner) ttl(name cluster.Check) time.Duration {
-	return r.options().Stretch(cluster.Checks()[name])
+	return r.options().Stretch(name.TTL())
 }
 
 // kick makes the named checks measure now.

@@ -45,6 +45,9 @@ func Checks() map[Check]time.Duration {
 	return ttls
 }
 
+// TTL returns how long a result of the check is valid, before check_ttl_multiplier is applied.
+func (c Check) TTL() time.Duration { return knownChecks[c].ttl }
+
 // RunsOn reports whether a kind of member has the check. A witness has only SerfHealth.
 func (c Check) RunsOn(k Kind) bool {
 	return c == SerfHealth || k == Manager || k == Runner && !knownChecks[c].managersOnly

@@ -241,7 +241,7 @@ func (h *Host) Vitals() cluster.Vitals {
 // or stale.
 func (h *Host) Storage() cluster.StorageReport {
 	s, err := statefile.Read[cluster.StorageReport](h.Layout.Storage())
-	if err != nil || time.Since(s.At) > max(config.StaleAfter, h.Record.Options().Stretch(cluster.Checks()[cluster.CheckStorage])) {
+	if err != nil || time.Since(s.At) > max(config.StaleAfter, h.Record.Options().Stretch(cluster.CheckStorage.TTL())) {
 		return cluster.StorageReport{}
 	}
 	return s
