@@ -18,15 +18,15 @@ func Full(free int64, wasFull bool) bool {
 	return free < fullBelow
 }
 
+// FullHint is part of the storage check's output if the disk is full.
+const FullHint = "is full"
+
 // MountHint is part of the storage check's output if the folder of the data directory is missing.
 const MountHint = "is the right disk mounted?"
 
 // StorageReport is the file storage.json in the run directory. It holds check-runner's latest
 // result for the database's disk.
 type StorageReport struct {
-	Problem string    `json:"problem,omitempty"` // empty if the disk is writable
+	Problem string    `json:"problem,omitempty"` // empty if the disk is writable and has space
 	At      time.Time `json:"at"`
 }
-
-// FullHint is part of the storage check's output if the disk is full.
-const FullHint = "is full"
