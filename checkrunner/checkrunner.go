@@ -118,7 +118,7 @@ type runner struct {
 	checks     map[cluster.Check]*check
 	reregister chan struct{} // requests a new registration
 	revived    chan struct{} // the database answers again
-	online     outageLog
+	outages    outageLog
 
 	appChecks  []*appCheck
 	appChanged chan struct{} // requests a new report on the application
@@ -199,7 +199,7 @@ func newRunner(o Options) *runner {
 		checks:     map[cluster.Check]*check{},
 		reregister: make(chan struct{}, 1),
 		revived:    make(chan struct{}, 1),
-		online:     outageLog{log: o.Logger},
+		outages:    outageLog{log: o.Logger},
 		appChanged: make(chan struct{}, 1),
 	}
 	for _, c := range o.Checks {
@@ -241,10 +241,10 @@ func (r *runner) kick(names ...cluster.Check) {
 func (r *runner) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := r.Views.Watch(ctx, func(v cluster.View) {
-			r.online.report(ctx, "watch", nil)
+			r.outages.report(ctx, "watch", nil)
 			r.onView(v)
 		})
-		r.online.report(ctx, "watch", err)
+		r.outages.report(ctx, "watch", err)
 		_ = wait.Sleep(ctx, retryEvery)
 	}
 }
@@ -297,7 +297,7 @@ func (r *runner) register(ctx context.Context, tried chan struct{}) {
 		call, cancel := context.WithTimeout(ctx, postTimeout)
 		err := r.Poster.Register(call, ttls)
 		cancel()
-		r.online.report(ctx, "register", err)
+		r.outages.report(ctx, "register", err)
 		if tried != nil {
 			close(tried)
 			tried = nil

@@ -78,7 +78,7 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 	if ctx.Err() != nil {
 		return d
 	}
-	r.online.report(ctx, "post "+string(c.name), err)
+	r.outages.report(ctx, "post "+string(c.name), err)
 	if err != nil {
 		c.posted = nothing
 		// An agent that is slow waits for Consul's servers. A registration would give it all checks
@@ -131,29 +131,29 @@ type outageLog struct {
 	failed map[string]bool // by kind of call
 }
 
-func (r *outageLog) report(ctx context.Context, call string, err error) {
+func (o *outageLog) report(ctx context.Context, call string, err error) {
 	if ctx.Err() != nil {
 		return
 	}
-	r.mu.Lock()
-	was := len(r.failed) > 0
+	o.mu.Lock()
+	was := len(o.failed) > 0
 	if err != nil {
-		if r.failed == nil {
-			r.failed = map[string]bool{}
+		if o.failed == nil {
+			o.failed = map[string]bool{}
 		}
-		r.failed[call] = true
+		o.failed[call] = true
 	} else {
-		delete(r.failed, call)
+		delete(o.failed, call)
 	}
-	is := len(r.failed) > 0
-	r.mu.Unlock()
+	is := len(o.failed) > 0
+	o.mu.Unlock()
 
 	switch {
 	case is && !was:
-		r.log.Warn("the local Consul agent does not answer", "call", call, "error", err)
+		o.log.Warn("the local Consul agent does not answer", "call", call, "error", err)
 	case was && !is:
-		r.log.Info("the local Consul agent answers again", "call", call)
+		o.log.Info("the local Consul agent answers again", "call", call)
 	case err != nil:
-		r.log.Debug("the local Consul agent does not answer", "call", call, "error", err)
+		o.log.Debug("the local Consul agent does not answer", "call", call, "error", err)
 	}
 }

@@ -27,12 +27,12 @@ func (r *runner) storage() measurement {
 		}
 		var f finding
 		select {
-		case l := <-pending:
+		case probed := <-pending:
 			pending = nil
-			if l.err == nil {
-				full = cluster.Full(l.free, full)
+			if probed.err == nil {
+				full = cluster.Full(probed.free, full)
 			}
-			f = judgeStorage(l.free, full, l.err)
+			f = judgeStorage(probed.free, full, probed.err)
 		case <-ctx.Done():
 			f = judgeHanging(time.Since(began), r.ttl(cluster.CheckStorage))
 		}
