@@ -47,8 +47,12 @@ func (s *sessions) connectReplication(ctx context.Context) (*pgx.Conn, error) {
 	return s.dial(ctx, s.cfg.SocketDir, "postgres", map[string]string{"replication": "database"})
 }
 
-// droppedAdvice explains that somebody has dropped or renamed the database that our sessions use.
-const droppedAdvice = `the database postgres is missing; see "The database postgres was dropped" in docs/guides/troubleshooting.md`
+// databaseAdvice explains, by SQLSTATE, that somebody has dropped, renamed or closed the database
+// that our sessions use.
+var databaseAdvice = map[string]string{
+	"3D000": `the database postgres is missing; see "The database postgres was dropped" in docs/guides/troubleshooting.md`,
+	"55000": `the database postgres is closed; see "The database postgres was closed" in docs/guides/troubleshooting.md`,
+}
 
 // dial opens a session as AdminRole. params add to the pinned settings, or replace them.
 func (s *sessions) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
@@ -66,8 +70,8 @@ func (s *sessions) dial(ctx context.Context, dir, database string, params map[st
 		conf.DefaultQueryExecMode = pgx.QueryExecModeSimpleProtocol
 	}
 	c, err := pgx.ConnectConfig(ctx, conf)
-	if pg, ok := errors.AsType[*pgconn.PgError](err); ok && pg.Code == "3D000" && database == "postgres" {
-		return nil, fmt.Errorf("%s: %w", droppedAdvice, pg) // callers look for the server's error
+	if pg, ok := errors.AsType[*pgconn.PgError](err); ok && databaseAdvice[pg.Code] != "" && database == "postgres" {
+		return nil, fmt.Errorf("%s: %w", databaseAdvice[pg.Code], pg) // callers look for the server's error
 	}
 	if err != nil {
 		return nil, classify(err)

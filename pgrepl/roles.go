@@ -32,9 +32,9 @@ func (s *Scratch) CreateRoles(ctx context.Context) error {
 		Argv: []string{"psql", "-Xq", "--set=ON_ERROR_STOP=1", "--dbname=postgres"}})
 }
 
-// restoreRoles restores what ReplicaRole lacks, and the login of AdminRole, for which it needs a
-// session that is already open. It writes nothing if nothing is missing, or on a standby. It waits
-// for no standby, and only briefly for a lock.
+// restoreRoles restores what ReplicaRole lacks. On a session that is already open, it also restores
+// the login of AdminRole and reopens the database postgres. It writes nothing if nothing is
+// missing, or on a standby. It waits for no standby, and only briefly for a lock.
 func (s *sessions) restoreRoles(ctx context.Context) error {
 	var done bool
 	if err := s.row(ctx, "select pg_is_in_recovery() or "+rolesMade, nil, &done); err != nil || done {
@@ -66,6 +66,7 @@ func (s *Setup) singleUser(ctx context.Context, statements string) error {
 
 // rolesMade wants CONNECT granted to the role itself, because many revoke it from PUBLIC.
 const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole + `' and rolcanlogin)
+	and exists (select from pg_database where datname = 'postgres' and datallowconn)
 	and exists (select from pg_roles where rolname = '` + ReplicaRole + `' and rolcanlogin and rolreplication
 		and pg_has_role(oid, 'pg_checkpoint', 'member') and pg_has_role(oid, 'pg_monitor', 'member')
 		and oid in (select grantee from pg_database, aclexplode(datacl) where datname = 'postgres' and privilege_type = 'CONNECT')
@@ -85,6 +86,7 @@ const rolesSQL = `do $$ begin
 	alter role ` + AdminRole + ` login;
 	alter role ` + ReplicaRole + ` login replication;
 	grant pg_monitor, pg_checkpoint to ` + ReplicaRole + `;
+	alter database postgres allow_connections true;
 	grant connect on database postgres to ` + ReplicaRole + `;
 	grant select on pg_database, pg_tablespace to ` + ReplicaRole + `;
 	grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),

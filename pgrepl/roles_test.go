@@ -2,6 +2,7 @@ package pgrepl_test
 
 import (
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -90,6 +91,20 @@ func TestLockedRolesAreRestored(t *testing.T) {
 			t.Fatalf("after %q, %s of our 2 roles are usable", lock, got)
 		}
 	}
+}
+
+// A hardening script may close the database that our sessions use. Open sessions outlive that.
+func TestClosedDatabaseIsReopened(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.wantProblem(t, "")
+	a.sqlIn(t, "template1", "alter database postgres allow_connections false")
+	const want = "the database postgres is closed"
+	if err := a.Monitor.Query(ctxOf(t)); err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want %q", err, want)
+	}
+	a.wantProblem(t, "")
+	must(t, a.Monitor.Query(ctxOf(t)))
 }
 
 // Some operators hide the names of databases from their users.
