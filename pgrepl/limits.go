@@ -16,10 +16,11 @@ import (
 func (c *Config) limitsFile() string { return filepath.Join(c.confDir(), "understudy.limits.conf") }
 
 // RaiseLimits raises max_connections and the four other settings that must be at least as high on a
-// standby as on its primary. It reads the primary's values from pg_control. Call it before each
+// standby as on its primary. It reads the primary's values from pg_control. It also raises
+// max_replication_slots to the slots on disk, or the server would not start. Call it before each
 // start.
 func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
-	defer wrap(&err, "raise the limits to those of the primary")
+	defer wrap(&err, "raise the limits that are too low")
 	control, err := s.data.ControlData(ctx)
 	if err != nil {
 		return err
@@ -31,19 +32,31 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 			return err
 		}
 	}
+	control.limits[slotsLimit] = s.data.countSlots()
 	// ALTER SYSTEM or a later file may override our file. The end of postgresql.auto.conf always
 	// wins.
-	for _, file := range []string{s.cfg.limitsFile(), filepath.Join(s.cfg.DataDir, "postgresql.auto.conf")} {
-		lines, err := s.missingLimits(ctx, control)
-		if err != nil || lines == "" {
+	for _, file := range []string{s.cfg.limitsFile(), s.data.autoConf()} {
+		low, err := s.missingLimits(ctx, control.limits)
+		if err != nil || len(low) == 0 {
 			return err
 		}
-		s.cfg.Logger.Info("raising limits to those of the primary", "file", file, "settings", lines)
+		// After ALTER SYSTEM RESET, a line in our file would hide the much higher default.
+		if file == s.cfg.limitsFile() && s.isAltered(slotsLimit) {
+			delete(low, slotsLimit)
+		}
+		if len(low) == 0 {
+			continue
+		}
+		lines := ""
+		for _, name := range slices.Sorted(maps.Keys(low)) {
+			lines += fmt.Sprintf("%s = '%d'\n", name, low[name])
+		}
+		s.cfg.Logger.Info("raising limits that are too low", "file", file, "settings", lines)
 		text, err := s.user.ReadFile(file)
 		if err != nil && !isMissing(err) {
 			return err
 		}
-		if err := s.user.writeFile(file, string(text)+"\n# Raised by understudy to the limits of the primary.\n"+lines, 0o640); err != nil {
+		if err := s.user.writeFile(file, string(text)+"\n# Raised by understudy to what the primary or the slots on disk need.\n"+lines, 0o640); err != nil {
 			return err
 		}
 	}
@@ -56,21 +69,36 @@ func isNewer(file, other string) bool {
 	return errA == nil && errB == nil && a.ModTime().After(b.ModTime())
 }
 
-// missingLimits returns a line of configuration for each limit that the files set too low.
-func (s *Settings) missingLimits(ctx context.Context, control ControlData) (lines string, err error) {
-	names := slices.Sorted(maps.Keys(control.limits))
+const slotsLimit = "max_replication_slots"
+
+// countSlots returns the number of replication slots on disk, or zero if it cannot read them.
+func (d *DataDir) countSlots() int {
+	var slots []os.DirEntry
+	_ = d.user.Do(func() (err error) { slots, err = os.ReadDir(filepath.Join(d.cfg.DataDir, "pg_replslot")); return err })
+	return len(slots)
+}
+
+// isAltered reports whether ALTER SYSTEM has set name.
+func (s *Settings) isAltered(name string) bool {
+	return slices.ContainsFunc(s.readConf(s.data.autoConf(), 0), func(l confLine) bool { return l.name == name })
+}
+
+// missingLimits returns those of the needed limits that the files set too low.
+func (s *Settings) missingLimits(ctx context.Context, needed map[string]int) (map[string]int, error) {
+	names := slices.Sorted(maps.Keys(needed))
 	configured := make([]string, len(names))
 	var group errgroup.Group // each value takes a process, and a hand-over may wait for this start
 	for i, name := range names {
-		if control.limits[name] > 0 {
+		if needed[name] > 0 {
 			group.Go(func() (err error) { configured[i], err = s.data.configured(ctx, name); return err })
 		}
 	}
-	err = group.Wait()
+	err := group.Wait()
+	low := map[string]int{}
 	for i, name := range names {
-		if n, err := strconv.Atoi(configured[i]); err == nil && n < control.limits[name] {
-			lines += fmt.Sprintf("%s = '%d'\n", name, control.limits[name])
+		if n, err := strconv.Atoi(configured[i]); err == nil && n < needed[name] {
+			low[name] = needed[name]
 		}
 	}
-	return lines, err
+	return low, err
 }

@@ -53,6 +53,23 @@ func TestLimitsAreRaisedWhateverSetsThem(t *testing.T) {
 	}
 }
 
+// PostgreSQL does not start with more slots on disk than max_replication_slots.
+func TestLimitIsRaisedToSlotsOnDisk(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.11")
+	a.sql(t, "select pg_create_physical_replication_slot('feed' || i) from generate_series(1, 3) i")
+	slots := a.query(t, "select count(*)::text from pg_replication_slots")
+	for _, c := range []struct{ change, want string }{{"set max_replication_slots = 2", slots}, {"reset max_replication_slots", "64"}} {
+		a.sql(t, "alter system "+c.change)
+		a.Stop(t)
+		must(t, a.Replication.PrepareStart(ctxOf(t)))
+		a.boot(t)
+		if got := a.query(t, "show max_replication_slots"); got != c.want {
+			t.Errorf("after %q, the limit is %s, want %s", c.change, got, c.want)
+		}
+	}
+}
+
 func TestObserveReportsWhatBlocksReplay(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
