@@ -90,6 +90,8 @@ func classify(err error) error {
 		return fmt.Errorf("%w: %s", ErrStarting, strings.TrimSpace(pg.Message+" "+pg.Detail))
 	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
 		return fmt.Errorf("%w: %w", ErrNotRunning, err)
+	case errors.Is(err, syscall.EACCES):
+		return fmt.Errorf("connect to postgresql: check unix_socket_permissions and unix_socket_group: %w", err)
 	}
 	return fmt.Errorf("connect to postgresql: %w", err)
 }

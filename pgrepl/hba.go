@@ -65,7 +65,7 @@ func (c *Config) hba(open bool, original string) string {
 // the managers, and the operator's maps. A manager replicates with the certificate of its
 // PostgreSQL, and runs drills with the certificate of the node.
 func (c *Config) identText(managers []string, original string) string {
-	users := []string{"root", "understudy", c.SystemUser}
+	users := []string{"root", daemonUser, c.SystemUser}
 	slices.Sort(users)
 	var b strings.Builder
 	b.WriteString("# Written by understudy; changes are lost.\n")

@@ -253,6 +253,30 @@ func TestPromoteTriggerFileIsReported(t *testing.T) {
 	a.wantProblem(t, "line 1 of "+file+" sets promote_trigger_file")
 }
 
+// check-runner's user needs the socket. A narrower mode takes effect only at the next start, so the
+// report must come before that.
+func TestNarrowSocketIsReported(t *testing.T) {
+	t.Parallel()
+	const want = "unix_socket_permissions is 0700"
+	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	preflight := func(wanted bool) {
+		t.Helper()
+		if got := fmt.Sprint(a.Setup.Preflight(ctxOf(t))); strings.Contains(got, want) != wanted {
+			t.Errorf("Preflight: %s", got)
+		}
+	}
+	preflight(false)
+	a.Parameters = map[string]string{"unix_socket_permissions": "0700"}
+	preflight(true)
+	a.Parameters = nil
+	activate(t, a)
+	a.sql(t, "alter system set unix_socket_permissions = '0700'")
+	a.wantProblem(t, want)
+	preflight(true)
+	a.sql(t, "alter system set unix_socket_permissions = '0666'")
+	a.wantProblem(t, "")
+}
+
 // An earlier copy of the database never starts. The alarm and the elections must say why.
 func TestOutdatedDirectoryIsReported(t *testing.T) {
 	t.Parallel()

@@ -191,6 +191,7 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 		add(err.Error(), "ALTER SYSTEM RESET that setting")
 	}
 	problems = append(problems, s.settings.overrides()...)
+	problems = append(problems, s.settings.socketProblems(ctx)...)
 	if s.data.isHalfRewound() {
 		add(ErrRewinding.Error(), `replace the database with an empty one; see "Empty a host" in docs/guides/remove.md`)
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -15,6 +16,15 @@ import (
 func testServer() *Server {
 	return assemble(Config{ConfigFile: "/etc/pg/postgresql.conf", SocketDir: "/run/pg", Address: "10.0.0.1", Port: 5432,
 		NodeName: "node-a", SystemUser: "postgres", Parameters: map[string]string{}}, nil)
+}
+
+func TestSocketGroup(t *testing.T) {
+	s := Settings{user: &systemUser{}} // the server's group is root
+	for _, group := range []string{"", "root", "0"} {
+		if !s.isInSocketGroup("root", group) || s.isInSocketGroup("nobody", group) {
+			t.Errorf("the group %q must have root, and not nobody", group)
+		}
+	}
 }
 
 func TestParameters(t *testing.T) {
@@ -164,6 +174,9 @@ func TestClassify(t *testing.T) {
 		if err := classify(&pgconn.PgError{Code: "57P03", Message: message}); !errors.Is(err, want) {
 			t.Errorf("%s: %v", message, err)
 		}
+	}
+	if err := classify(syscall.EACCES); stateOf(err) != StateUnknown || !strings.Contains(err.Error(), "unix_socket_permissions") {
+		t.Errorf("a socket that we may not use: %v", err)
 	}
 	if err := classify(&pgconn.PgError{Code: "53300"}); stateOf(err) != StateUnknown {
 		t.Errorf("too many sessions: %v", stateOf(err))

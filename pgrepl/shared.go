@@ -141,7 +141,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if rolesErr != nil && !isDown(rolesErr) {
 		r.Problem = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, rolesErr)
 	}
-	if problems := s.overrides(); len(problems) > 0 {
+	if problems := append(s.overrides(), s.socketProblems(ctx)...); len(problems) > 0 {
 		r.Problem = problems[0].What + "; " + problems[0].Remedy
 	}
 	r.Problem = cmp.Or(marks, r.Problem)
