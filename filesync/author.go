@@ -36,13 +36,17 @@ func authorOf(f finding, phase termPhase, d downtime) replica.Author {
 		return replica.Stranger
 	case f.ignored: // a new ignore pattern deletes nothing
 		return replica.Stranger
+	case phase == termEnding && (f.overSuccessor || f.overdue) && (gone || sameData):
+		return replica.Stranger // the version stays, because this may be its only copy
 	case d.origin == currentCopy && (gone || sameData || shorter && !recent): // an incomplete copy
 		return replica.Stranger
 	case d.origin == oldCopy && f.old.State != replica.Absent && !recent:
 		return replica.Stranger
 	case d.origin == lostIndex && d.promoted && phase == termServing && !recent:
 		return replica.Stranger // the node had this file before its promotion, so it may be stale
-	case d.origin == oldCopy, d.promoted, d.crashed:
+	case phase == termEnding && f.overSuccessor:
+		return replica.Latecomer
+	case d.origin == oldCopy, d.promoted, d.crashed, phase == termEnding && f.overdue:
 		return replica.Either
 	}
 	return replica.Application

@@ -23,6 +23,9 @@ func TestAuthorOf(t *testing.T) {
 	dir := finding{old: old, stamp: 1, content: replica.Content{Kind: replica.Dir}}
 	moved, restored := downtime{origin: currentCopy}, downtime{origin: oldCopy}
 	stale := downtime{origin: lostIndex, promoted: true}
+	overdue := func(f finding) finding { f.overdue = true; return f }
+	overSuccessor := func(f finding) finding { f.overSuccessor = true; return f }
+	touched := file("old", after, after)
 
 	for name, c := range map[string]struct {
 		finding
@@ -37,6 +40,16 @@ func TestAuthorOf(t *testing.T) {
 		"a new pattern":       {finding{old: old, ignored: true}, termServing, downtime{}, replica.Stranger},
 		"a crash":             {edited, termServing, downtime{crashed: true}, replica.Either},
 		"an unseen promotion": {edited, termServing, downtime{promoted: true}, replica.Either},
+
+		"overdue: edited":       {overdue(edited), termEnding, downtime{}, replica.Either},
+		"overdue: touched":      {overdue(touched), termEnding, downtime{}, replica.Stranger},
+		"overdue: removed":      {overdue(gone), termEnding, downtime{}, replica.Stranger},
+		"overdue: serves again": {overdue(edited), termServing, downtime{}, replica.Application},
+
+		"successor's: edited":       {overSuccessor(edited), termEnding, downtime{}, replica.Latecomer},
+		"successor's: crash":        {overSuccessor(edited), termEnding, downtime{crashed: true}, replica.Latecomer},
+		"successor's: touched":      {overSuccessor(touched), termEnding, downtime{}, replica.Stranger},
+		"successor's: serves again": {overSuccessor(edited), termServing, downtime{}, replica.Application},
 
 		"moved: missing":        {gone, termServing, moved, replica.Stranger},
 		"moved: same data":      {file("old", after, after), termServing, moved, replica.Stranger},

@@ -28,24 +28,25 @@ const maxName = bbolt.MaxKeySize - 255
 
 // record is the format of an entry on disk.
 type record struct {
-	State   replica.State        `json:"state"`
-	Kind    replica.Kind         `json:"kind,omitempty"`
-	Mode    uint32               `json:"mode,omitempty"`
-	Size    int64                `json:"size,omitempty"`
-	ModTime int64                `json:"mtime,omitempty"`
-	Data    []byte               `json:"data,omitempty"`
-	Owner   *cluster.FileOwner   `json:"owner,omitempty"`
-	Version []protocol.Counter   `json:"version,omitempty"`
-	Since   int64                `json:"since,omitempty"`
-	Inode   uint64               `json:"inode,omitempty"`
-	Linked  bool                 `json:"linked,omitempty"`
-	Stamp   uint64               `json:"stamp,omitempty"`
-	Written int64                `json:"written,omitempty"`
-	Held    bool                 `json:"held,omitempty"`
-	Suspect bool                 `json:"suspect,omitempty"`
-	Drifted bool                 `json:"drifted,omitempty"`
-	Renamed bool                 `json:"renamed,omitempty"`
-	Unknown replica.UnknownNames `json:"unknown,omitzero"`
+	State     replica.State        `json:"state"`
+	Kind      replica.Kind         `json:"kind,omitempty"`
+	Mode      uint32               `json:"mode,omitempty"`
+	Size      int64                `json:"size,omitempty"`
+	ModTime   int64                `json:"mtime,omitempty"`
+	Data      []byte               `json:"data,omitempty"`
+	Owner     *cluster.FileOwner   `json:"owner,omitempty"`
+	Version   []protocol.Counter   `json:"version,omitempty"`
+	Since     int64                `json:"since,omitempty"`
+	Inode     uint64               `json:"inode,omitempty"`
+	Linked    bool                 `json:"linked,omitempty"`
+	Stamp     uint64               `json:"stamp,omitempty"`
+	Written   int64                `json:"written,omitempty"`
+	Held      bool                 `json:"held,omitempty"`
+	Suspect   bool                 `json:"suspect,omitempty"`
+	Drifted   bool                 `json:"drifted,omitempty"`
+	Renamed   bool                 `json:"renamed,omitempty"`
+	Unknown   replica.UnknownNames `json:"unknown,omitzero"`
+	AfterTerm string               `json:"after_term,omitempty"`
 }
 
 func openIndex(state stateDir, folderID string) (*index, error) {
@@ -84,7 +85,7 @@ func (x *index) load() (entries []*replica.Entry, err error) {
 			entries = append(entries, &replica.Entry{
 				Name: string(name), State: r.State, Version: protocol.Vector{Counters: r.Version}, Since: r.Since,
 				Held: r.Held, Suspect: r.Suspect, Drifted: r.Drifted, Renamed: r.Renamed, Unknown: r.Unknown,
-				Inode: r.Inode, Linked: r.Linked, Stamp: r.Stamp, Written: r.Written,
+				Inode: r.Inode, Linked: r.Linked, Stamp: r.Stamp, Written: r.Written, AfterTerm: r.AfterTerm,
 				Content: replica.Content{Kind: r.Kind, Mode: r.Mode, Size: r.Size, ModTime: r.ModTime, Data: string(r.Data), Owner: owners.share(r.Owner)},
 			})
 			return nil
@@ -145,7 +146,7 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Since, e.Inode, e.Linked, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown})
+	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Since, e.Inode, e.Linked, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown, e.AfterTerm})
 	if err != nil {
 		return err
 	}

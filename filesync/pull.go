@@ -190,12 +190,17 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	defer p.writing.Unlock()
 	var entries []*replica.Entry
 	touched := map[string]bool{}
+	term := p.engine.opts.Term()
+	ending := p.terms.phase(term) == termEnding && !term.Promoting
 	for _, j := range jobs {
 		if j.err == nil {
 			j.err = j.install()
 		}
 		if j.err != nil {
 			continue
+		}
+		if ending && j.Action == replica.Follow {
+			j.New.AfterTerm = term.ID
 		}
 		entries = append(entries, j.New)
 		switch j.change() {

@@ -47,6 +47,17 @@ type finding struct {
 	content replica.Content
 	unknown replica.UnknownNames // of the content's owner
 	info    tree.Info
+
+	overSuccessor bool // old came from another node after this node's term
+	overdue       bool // the change was made after the time for late writes
+}
+
+// changedAt returns when the change was made. A removal leaves no time, so it counts as new.
+func (f finding) changedAt() time.Time {
+	if f.stamp == 0 {
+		return time.Now()
+	}
+	return f.info.Changed
 }
 
 // isLarge reports whether the file is large, or takes the place of a large one. That one may have
@@ -349,6 +360,8 @@ func (s *scan) record() error {
 				continue
 			}
 			seen[f.name] = true
+			f.overSuccessor = term.ID != "" && f.old.AfterTerm == term.ID
+			f.overdue = !r.IsActive() && s.terms.isOverdue(f.changedAt())
 			e := f.entry(r, authorOf(f, s.terms.phase(term), down))
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)

@@ -20,6 +20,9 @@ type terms struct {
 
 	mu    sync.Mutex
 	state termsState
+	// deadline ends the time for late writes, also if the term cannot close. It is zero during the
+	// first scan, and while the node serves or Consul names it as the active node.
+	deadline time.Time
 }
 
 type termsState struct {
@@ -109,6 +112,19 @@ func (t *terms) phase(term cluster.Term) termPhase {
 	return termClosed
 }
 
+func (t *terms) setDeadline(deadline time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.deadline = deadline
+}
+
+// isOverdue reports whether a change of that time came too late to replace a file.
+func (t *terms) isOverdue(changed time.Time) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return !t.deadline.IsZero() && changed.After(t.deadline)
+}
+
 // closeTermAfterBoot closes a term from before the boot as soon as another node is active. No
 // upload survives a boot, and the first scan has found all files of that term.
 func (s *session) closeTermAfterBoot() error {
@@ -126,14 +142,22 @@ func (s *session) closeTermAfterBoot() error {
 }
 
 // followTerms closes this node's term when another node has been active for LateWrites. Without
-// Consul, the heartbeats of the other managers show that.
+// Consul, the heartbeats of the other managers show that. A node that hears neither keeps its term,
+// because it may still be the last active node. Only its deadline passes.
 func (s *session) followTerms() error {
 	opts, lastActive := s.engine.opts, time.Now()
+	deadline := lastActive // a restart grants no new time
 	for pause := time.Duration(0); wait.Sleep(s.ctx, pause) == nil; pause = time.Second {
 		if err := s.closeTermAfterBoot(); err != nil {
 			return err
 		}
 		term, active, state := opts.Term(), s.applyRole(), s.terms.get()
+		if role := s.engine.role.get(); term.Serving || role.current && role.active == opts.Name {
+			deadline = time.Time{}
+		} else if deadline.IsZero() || term.ID != state.Seen {
+			deadline = time.Now().Add(opts.LateWrites)
+		}
+		s.terms.setDeadline(deadline)
 		replaced := active != "" && active != opts.Name || s.engine.network.knowsEpochAfter(term.Epoch)
 		if term.Serving || term.ID != state.Seen || !replaced {
 			lastActive = time.Now()

@@ -1,6 +1,9 @@
 package filesync
 
 import (
+	"errors"
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -75,4 +78,99 @@ func TestLateWritesCountUnlessABootHasEndedTheTerm(t *testing.T) {
 			has(t, "late", "1", b)
 		})
 	}
+}
+
+// withConflictCopies adds the conflict copies on a node to want. They must have the given texts.
+func withConflictCopies(t *testing.T, want map[string]string, on *testNode, texts ...string) map[string]string {
+	t.Helper()
+	conflicts := on.engine.Conflicts()
+	if len(conflicts) != len(texts) {
+		t.Fatalf("%s has %q, want conflict copies with %q", on.name, on.contents(), texts)
+	}
+	for i, text := range texts {
+		want[filepath.Base(string(conflicts[i].Path))] = text
+	}
+	return want
+}
+
+// Requests that began on a before the hand-over end after b has changed the same files.
+func TestALateWriteConflictsWithAChangeOfTheSuccessor(t *testing.T) {
+	for name, restart := range map[string]bool{"running": false, "restarted": true} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.stop()
+			a.opts.LateWrites = time.Hour
+			a.run()
+			a.write("doc", "old")
+			a.write("gone", "old")
+			a.sendTo(b)
+			st.activate("b", 2)
+			inSync(t, 2, a, b)
+			b.write("doc", "from b")
+			must(t, os.Remove(b.path("gone")))
+			b.sendTo(a)
+			if restart {
+				a.stop()
+				a.run()
+			}
+			must(t, os.Chmod(a.path("doc"), 0o600)) // the entry must remember its origin
+			a.sendTo()
+			a.write("doc", "late doc")
+			a.write("gone", "late gone")
+			a.sendTo(b)
+			allHave(t, withConflictCopies(t, map[string]string{"doc": "from b"}, b, "late doc", "late gone"), a, b)
+		})
+	}
+}
+
+// What a took from b after its first term is no successor's change after its second.
+func TestALateWriteReplacesAFileFromBeforeTheTerm(t *testing.T) {
+	st, a, b := pair(t)
+	a.stop()
+	a.opts.LateWrites = time.Hour
+	a.run()
+	a.sendTo(b)
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	b.write("doc", "from b")
+	b.sendTo(a)
+	st.activate("a", 3)
+	eventually(t, "a sees its term", func() bool {
+		s, _ := a.engine.folders[0].state()
+		return s.terms.get().Seen == "3"
+	})
+	st.activate("b", 4)
+	inSync(t, 4, a, b)
+	a.write("doc", "late")
+	a.sendTo(b)
+	allHave(t, map[string]string{"doc": "late"}, a, b)
+}
+
+// a is fenced, and hears neither Consul nor b. So it cannot close its term.
+func TestANodeThatIsCutOffReplacesNothingAfterItsLateWrites(t *testing.T) {
+	st, a, b := pair(t)
+	for _, name := range []string{"export", "removed", "unsent"} {
+		a.write(name, "good")
+	}
+	a.sendTo(b)
+	b.stop()
+	a.write("unsent", "edited in the term")
+	a.sendTo()
+	st.fail(true)
+	eventually(t, "a loses Consul", func() bool { return !a.engine.role.get().current })
+	st.activate("b", 2)
+	eventually(t, "the time for late writes ends", func() bool {
+		s, _ := a.engine.folders[0].state()
+		return s.terms.isOverdue(time.Now().Add(-clockTick))
+	})
+	a.write("export", "from cron")
+	a.write("new", "1")
+	must(t, errors.Join(os.Remove(a.path("removed")), os.Chmod(a.path("unsent"), 0o600)))
+	s, _ := a.engine.folders[0].state()
+	must(t, s.flush(t.Context()))
+	st.fail(false)
+	b.run()
+	a.sendTo(b)
+	want := map[string]string{"export": "good", "removed": "good", "unsent": "edited in the term", "new": "1"}
+	allHave(t, withConflictCopies(t, want, b, "from cron"), a, b)
 }

@@ -217,6 +217,7 @@ const (
 	Stranger    Author = iota // the node is a standby; the change is reverted
 	Application               // the node is or recently was active; the change spreads
 	Either                    // the application, or else a stranger or a crash; both versions stay
+	Latecomer                 // like Either, but over a successor's change, which may be a deletion
 )
 
 // Dated returns copies of the entries with Since set. A change of only the version or of the local
@@ -239,11 +240,11 @@ func (r *Replica) Found(name string, c Content, by Author) *Entry {
 	e := &Entry{Name: name, State: Present, Content: c, Written: old.Written}
 	switch {
 	case old.State == Present && old.Equal(c):
-		e.Version = old.Version
+		e.Version, e.AfterTerm = old.Version, old.AfterTerm
 	case by == Stranger && old.State == Present && old.final() && old.SameData(c):
 		// The version stays, because this may be its only copy.
-		e.Content, e.Version, e.Drifted = old.Content, old.Version, true
-	case by == Either && (old.State == Present || old.State == Removing):
+		e.Content, e.Version, e.AfterTerm, e.Drifted = old.Content, old.Version, old.AfterTerm, true
+	case by == Latecomer, by == Either && (old.State == Present || old.State == Removing):
 		r.ID++
 		e.Version = r.nextVersion() // concurrent with old, so the two are a conflict
 	case by != Stranger:

@@ -35,6 +35,7 @@ type node struct {
 	scanned  map[string]Content // what the stamp of a drifted entry stands for
 	termOpen bool
 	termSeen bool
+	term     string // changes with every election of this node
 
 	*Replica                     // nil while it is down
 	inbox    map[string][]*Entry // by connected peer; nil stands for "ready"
@@ -84,6 +85,7 @@ func (w *world) crash(n *node) {
 
 func (w *world) elect(n *node) {
 	w.log("%s becomes active", n.name)
+	n.term += "+"
 	w.active, n.termOpen, n.termSeen = n.name, true, n.Replica != nil
 }
 
@@ -146,6 +148,9 @@ func (n *node) matchesDisk(name string) bool {
 	return exists == (e.State == Present) && (!exists || e.Equal(c))
 }
 
+// isEnding reports whether a node is no longer active, but its writes still count.
+func (w *world) isEnding(n *node) bool { return n.termOpen && n.name != w.active }
+
 // scan records the changes of the names with a prefix.
 func (w *world) scan(n *node, prefix string) {
 	by := Stranger
@@ -155,9 +160,18 @@ func (w *world) scan(n *node, prefix string) {
 		by = Either
 	}
 	for _, name := range append(sortedKeys(n.disk), sortedKeys(n.index)...) {
-		if c, exists := n.disk[name]; !strings.HasPrefix(name, prefix) || n.matchesDisk(name) {
+		if !strings.HasPrefix(name, prefix) || n.matchesDisk(name) {
 			continue
-		} else if exists {
+		}
+		by, old := by, n.Get(name)
+		c, exists := n.disk[name]
+		if w.isEnding(n) && old.AfterTerm == n.term {
+			by = Latecomer
+			if !exists || old.State == Present && old.SameData(c) {
+				by = Stranger
+			}
+		}
+		if exists {
 			n.scanned[name] = c
 			w.commit(n, n.Found(name, c, by))
 		} else {
@@ -198,6 +212,9 @@ func (w *world) carryOut(n *node, crash bool) {
 	}
 	if _, wanted := w.wanted[s.Old.Data]; wanted && s.Old.State == Present && !w.isOnManager(s.Old.Data) {
 		w.failf("%s removed the last copy of %s (%s), which nobody deleted", n.name, name, s.Old.Data)
+	}
+	if w.isEnding(n) && s.Action == Follow {
+		s.New.AfterTerm = n.term
 	}
 	if crash {
 		w.crash(n)
