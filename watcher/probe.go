@@ -2,6 +2,7 @@ package watcher
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
@@ -118,8 +119,8 @@ func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
 	}
 }
 
-// resultOf classifies the error of a probe. A reset, a TLS error or an error response proves
-// neither that the voter works nor that it is unreachable.
+// resultOf classifies the error of a probe. A reset, an error response or a TLS error other than an
+// unknown CA proves neither that the voter works nor that it is unreachable.
 func resultOf(err error) connectivity.ProbeResult {
 	var timeout net.Error
 	switch {
@@ -127,6 +128,8 @@ func resultOf(err error) connectivity.ProbeResult {
 		return connectivity.ProbeAnswered
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return connectivity.ProbeRefused
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		return connectivity.ProbeOtherCA
 	case errors.As(err, &timeout) && timeout.Timeout(), errors.Is(err, context.DeadlineExceeded), noRoute(err):
 		return connectivity.ProbeSilent
 	}

@@ -14,13 +14,14 @@ import (
 // ProbeResult is the result of a direct probe of another voter.
 type ProbeResult uint8
 
-// The probe results. ProbeUnknown includes replies that prove nothing, such as a failed TLS
-// handshake.
+// The probe results. ProbeUnknown includes replies that prove nothing, such as an expired
+// certificate.
 const (
 	ProbeUnknown ProbeResult = iota
 	ProbeAnswered
 	ProbeRefused // the host is up, but understudy is not listening
 	ProbeSilent  // no answer in time, or no route
+	ProbeOtherCA // its certificate is from a CA that this node does not know
 )
 
 func (r ProbeResult) String() string {
@@ -31,6 +32,8 @@ func (r ProbeResult) String() string {
 		return "refused"
 	case ProbeSilent:
 		return "silent"
+	case ProbeOtherCA:
+		return "other CA"
 	}
 	return "unknown"
 }
@@ -119,6 +122,10 @@ type Judgement struct {
 // for the time after, and knows that both are still unreachable. It is isolated if, in addition, no
 // other voter and no outside host responds. Anything unknown leads to Undecided.
 //
+// A node is also isolated if it reaches a majority only with voters that have another CA. They have
+// probably removed it and replaced the CA, so it can never read its tombstone. Any server at their
+// addresses can fake that. So it never counts as a majority: it can only stop this node.
+//
 // The time counts from the last contact with the majority, not from when the silence was noticed. A
 // period with unknown observations, or without calls of Judge, counts as possible contact.
 //
@@ -132,17 +139,20 @@ func (c Observation) Judge(now time.Time, after time.Duration, before Judgement)
 
 func (c Observation) judge(now time.Time, after time.Duration, before Judgement) Judgement {
 	j := Judgement{}
-	var refused, unknown int
+	var refused, unknown, otherCA int
 	for _, name := range slices.Sorted(slices.Values(c.Voters)) {
 		switch result := c.result(now, name); result {
 		case ProbeAnswered:
 			j.Reached = append(j.Reached, name)
 		default:
 			j.Missing = append(j.Missing, name)
-			if result == ProbeRefused {
+			switch result {
+			case ProbeRefused:
 				refused++
-			} else if result == ProbeUnknown {
+			case ProbeUnknown:
 				unknown++
+			case ProbeOtherCA:
+				otherCA++
 			}
 		}
 	}
@@ -159,12 +169,15 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 		return j.as(cluster.Undecided, "Consul has no leader and the members are not known")
 	case reached >= needed:
 		return j.majorityAnswers(now, after/5, before, answer)
+	case reached+otherCA >= needed:
+		j.lastMajority = now
+		return j.as(cluster.Isolated, fmt.Sprintf("%s, and %d have another CA; this node may have been removed", answer, otherCA))
 	case c.RaftLeader == cluster.Unknown:
 		j.lastMajority = now
 		return j.as(cluster.Undecided, answer+", and the local Consul agent cannot be asked for a leader")
-	case reached+unknown >= needed:
+	case reached+otherCA+unknown >= needed:
 		j.lastMajority = now
-		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, unknown))
+		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, otherCA+unknown))
 	case !c.BootedAt.IsZero() && !c.HadAllCommits:
 		return j.as(cluster.Undecided, answer+", and this host has booted and may lack the last commits. "+endBootWait)
 	case now.Sub(c.BootedAt) < BootWait:

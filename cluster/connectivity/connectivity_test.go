@@ -65,6 +65,22 @@ var judged = []struct {
 	{"a peer that refuses does not count", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = unreachable(ProbeRefused, noon)
 	}, cluster.Minority, ""},
+	{"a peer has another CA", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"] = unreachable(ProbeOtherCA, noon)
+	}, cluster.Isolated, "1 of 3 voters answer, and 1 have another CA; this node may have been removed"},
+	{"a peer has another CA, and the local agent is down", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"], c.RaftLeader = unreachable(ProbeOtherCA, noon), cluster.Unknown
+	}, cluster.Isolated, ""},
+	{"a peer has another CA, but Consul has a leader", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"], c.RaftLeader = unreachable(ProbeOtherCA, noon), cluster.Yes
+	}, cluster.Majority, ""},
+	{"a peer has another CA, but the other answers", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"], c.Contacts["node3"] = unreachable(ProbeOtherCA, noon), Contact{}.Next(noon, ProbeAnswered)
+	}, cluster.Majority, ""},
+	{"too few peers have another CA", func(c *Observation, _ *Judgement) {
+		c.Voters = append(c.Voters, "node4")
+		c.Contacts["node4"] = unreachable(ProbeOtherCA, noon)
+	}, cluster.Minority, ""},
 	{"nothing outside answers", func(c *Observation, _ *Judgement) {
 		c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}, {"10.9.9.9", cluster.No}}
 	}, cluster.Isolated, "for 10s Consul has had no leader and 1 of 3 voters answer; no answer from gateway 10.0.0.1, 10.9.9.9"},

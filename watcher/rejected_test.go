@@ -1,0 +1,72 @@
+package watcher
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
+)
+
+// withNewCA returns the certificates of a node on 127.0.0.1, from a CA of its own.
+func withNewCA(t *testing.T, name string) certs.Dir {
+	t.Helper()
+	check := func(text []byte, err error) []byte {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return text
+	}
+	d := certs.Dir(t.TempDir())
+	check(nil, d.NewCA("2ef29dd52fc1448a"))
+	cert := check(d.Sign(check(d.Request(name, "127.0.0.1")), name, "127.0.0.1", cluster.Manager))
+	check(nil, d.Install(check(d.CA()), cert))
+	return d
+}
+
+// A node was removed while it served a minority, and the others have replaced the CA. It cannot
+// read its tombstone when the network heals, so the verdict must fence it.
+func TestMajorityHasAnotherCA(t *testing.T) {
+	conf, err := withNewCA(t, "node1").ServerTLS()
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := httptest.NewUnstartedServer(http.NotFoundHandler())
+	server.Listener = tls.NewListener(server.Listener, conf)
+	server.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
+	server.Start()
+	defer server.Close()
+	clients, err := withNewCA(t, "node3").Clients()
+	if err != nil {
+		t.Fatal(err)
+	}
+	peer := cluster.Node{Name: "node1", Kind: cluster.Manager, Address: "127.0.0.1"}
+	peer.Ports.API = server.Listener.Addr().(*net.TCPAddr).Port
+
+	w := newWatcher(Options{Node: "node3", Prober: api.NewMemberClient("127.0.0.1", clients), Logger: slog.New(slog.DiscardHandler)})
+	w.members.Voters = []cluster.Node{peer, {Name: "node2"}, {Name: "node3"}}
+	w.verdict = connectivity.Resume(cluster.VerdictReport{Verdict: cluster.Minority}, time.Now(), time.Second)
+	w.askPeer(t.Context(), peer)
+	w.raft = raftSeen{has: cluster.No, at: time.Now()}
+	if _, j := w.decide(time.Now()); j.Verdict != cluster.Isolated || !strings.Contains(j.Reason, "another CA") {
+		t.Errorf("got %s (%s), want isolated", j.Verdict, j.Reason)
+	}
+}
+
+// A wrong clock, here or on the voter, does not show that this node was removed.
+func TestExpiredCertificateProvesNothing(t *testing.T) {
+	err := &tls.CertificateVerificationError{Err: x509.CertificateInvalidError{Reason: x509.Expired}}
+	if got := resultOf(err); got != connectivity.ProbeUnknown {
+		t.Errorf("got %s, want unknown", got)
+	}
+}
