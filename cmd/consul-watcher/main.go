@@ -78,7 +78,8 @@ func watch(ctx context.Context, root string) error {
 	})
 }
 
-// grace is how long handler-runner has to react to its expired lease by itself.
+// grace is how long handler-runner has to react to its expired lease by itself. It must stay below
+// deadmanTime in handlerrunner.
 const grace = 150 * time.Millisecond
 
 // guard watches the dead man's switch until signaled ends, and then for as long as linger waits. It
@@ -102,17 +103,34 @@ func guard(signaled context.Context, l config.Layout, log *slog.Logger) {
 		stopping.Wait()
 	}()
 	var units node.Units // the switch retries, and each client keeps its connections
+	failures, expired := &fenceLog{Logger: log}, time.Duration(0)
 	s.Watch(watching, grace, func(context.Context) error {
+		if deadline, _, _ := s.Deadline(); deadline != expired { // not a retry
+			failures, expired = &fenceLog{Logger: log}, deadline
+		}
 		f, err := statefile.Read[node.Fence](l.Fence())
 		if err != nil {
-			log.Error("node not fenced: its units are unknown; stop PostgreSQL and the leader units by hand", "error", err)
+			failures.errorOnce("node not fenced: its units are unknown; stop PostgreSQL and the leader units by hand", err)
 			return err
 		}
 		if units == nil {
 			units = f.Units(l)
 		}
-		return fence(ctx, f, units, helper.NewClient(l.Helper()), &stopping, log)
+		return fence(ctx, f, units, helper.NewClient(l.Helper()), &stopping, failures)
 	})
+}
+
+// fenceLog is the log of one fence and its retries, which come 20 times a second.
+type fenceLog struct {
+	*slog.Logger
+	last sync.Map // the last error's text, by message
+}
+
+// errorOnce logs an error, unless the last one with this message was the same.
+func (l *fenceLog) errorOnce(msg string, err error) {
+	if last, _ := l.last.Swap(msg, err.Error()); last != err.Error() {
+		l.Error(msg, "error", err)
+	}
 }
 
 const (
@@ -131,7 +149,7 @@ type server interface {
 //
 // If systemd or polkit hangs or refuses, postgres-helper kills the server. The fence still needs
 // systemd to succeed, so that the switch retries until the leader's units can stop.
-func fence(ctx context.Context, f node.Fence, units node.Units, pg server, stopping *sync.WaitGroup, log *slog.Logger) error {
+func fence(ctx context.Context, f node.Fence, units node.Units, pg server, stopping *sync.WaitGroup, log *fenceLog) error {
 	if f.Postgres == "" {
 		return nil
 	}
@@ -139,7 +157,7 @@ func fence(ctx context.Context, f node.Fence, units node.Units, pg server, stopp
 		ctx, cancel := context.WithTimeout(ctx, signalTimeout)
 		defer cancel()
 		if pid, err := pg.StopServer(ctx, 0); err != nil {
-			log.Warn("cannot kill PostgreSQL by signal", "pid", pid, "error", err)
+			log.errorOnce("cannot kill PostgreSQL by signal; if it still runs, stop it by hand", err)
 		} else if pid != 0 {
 			log.Warn("PostgreSQL killed by signal: the unit manager is slow, or refuses", "pid", pid)
 		}
@@ -147,15 +165,20 @@ func fence(ctx context.Context, f node.Fence, units node.Units, pg server, stopp
 	timer := time.AfterFunc(signalAfter, signal)
 	err := units.Kill(ctx, f.Postgres, syscall.SIGKILL)
 	timer.Stop()
-	defer log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node", "error", err)
 	if err != nil {
 		signal()
+		log.errorOnce("node not fenced: the lease is over, and the unit manager does not kill PostgreSQL; stop PostgreSQL and the leader units by hand", err)
 		return err
 	}
 	for _, unit := range f.Leader {
 		stopping.Go(func() { // the switch must not wait for a slow unit
-			log.Warn("leader unit stopped", "unit", unit, "error", services.StopAndKill(ctx, units, unit))
+			if err := services.StopAndKill(ctx, units, unit); err != nil {
+				log.Error("cannot stop a leader unit; stop it by hand", "unit", unit, "error", err)
+			} else {
+				log.Warn("leader unit stopped", "unit", unit)
+			}
 		})
 	}
+	log.Warn("PostgreSQL killed: the lease is over, and handler-runner has not fenced this node")
 	return nil
 }

@@ -1,10 +1,12 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -12,6 +14,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/services"
 )
 
@@ -54,7 +57,7 @@ func (u *recordedUnits) StopServer(context.Context, time.Duration) (int, error) 
 
 func TestFenceDoesNotWaitForTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log, units := slog.New(hungLog{until: t.Context().Done()}), &recordedUnits{}
+		log, units := &fenceLog{Logger: slog.New(hungLog{until: t.Context().Done()})}, &recordedUnits{}
 		go fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer", "worker"}}, units, units, new(sync.WaitGroup), log)
 		synctest.Wait()
 		slices.Sort(units.calls)
@@ -80,7 +83,7 @@ func TestFenceWithoutSystemd(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			pg, done := &recordedUnits{}, make(chan error)
 			go func() {
-				done <- fence(t.Context(), node.Fence{Postgres: "postgresql"}, refusingUnits{after: after}, pg, new(sync.WaitGroup), slog.New(slog.DiscardHandler))
+				done <- fence(t.Context(), node.Fence{Postgres: "postgresql"}, refusingUnits{after: after}, pg, new(sync.WaitGroup), &fenceLog{Logger: slog.New(slog.DiscardHandler)})
 			}()
 			time.Sleep(100 * time.Millisecond)
 			pg.mu.Lock()
@@ -90,5 +93,37 @@ func TestFenceWithoutSystemd(t *testing.T) {
 				t.Errorf("systemd refuses after %s: the fence called %q, and returned %v", after, calls, err)
 			}
 		})
+	}
+}
+
+func TestFailedFenceIsLoggedOnce(t *testing.T) {
+	var out bytes.Buffer
+	log := &fenceLog{Logger: slog.New(slog.NewTextHandler(&out, nil))}
+	absent := helper.NewClient(t.TempDir() + "/socket")
+	for range 3 {
+		if fence(t.Context(), node.Fence{Postgres: "postgresql"}, refusingUnits{}, absent, new(sync.WaitGroup), log) == nil {
+			t.Fatal("the fence has succeeded")
+		}
+	}
+	for text, want := range map[string]int{"PostgreSQL killed": 0, "by signal": 1, "leader units by hand": 1} {
+		if got := strings.Count(out.String(), text); got != want {
+			t.Errorf("logged %q %d times, want %d:\n%s", text, got, want, &out)
+		}
+	}
+}
+
+// stuckUnits kills PostgreSQL, but cannot stop a unit.
+type stuckUnits struct{ recordedUnits }
+
+func (*stuckUnits) Stop(context.Context, string) error { return errors.New("access denied") }
+
+func TestUnitThatDoesNotStopIsLogged(t *testing.T) {
+	var out bytes.Buffer
+	var stopping sync.WaitGroup
+	log, units := &fenceLog{Logger: slog.New(slog.NewTextHandler(&out, nil))}, &stuckUnits{}
+	err := fence(t.Context(), node.Fence{Postgres: "postgresql", Leader: []string{"mailer"}}, units, units, &stopping, log)
+	stopping.Wait()
+	if got := out.String(); err != nil || strings.Contains(got, "unit stopped") || !strings.Contains(got, "by hand") || !strings.Contains(got, "PostgreSQL killed") {
+		t.Errorf("the fence returned %v, and logged:\n%s", err, got)
 	}
 }
