@@ -131,6 +131,8 @@ func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error
 func (l *leaderLock) armDeadman(until time.Time) {
 	if l.state.get().Paused || l.view.get().Paused() { // a busy driver has not saved the pause yet
 		until = time.Time{}
+	} else if !until.IsZero() {
+		until = until.Add(-deadmanLead(l.ttl()))
 	}
 	l.Hold(until)
 }

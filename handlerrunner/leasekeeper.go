@@ -18,7 +18,7 @@ import (
 //
 // With a sync set, a late fence costs only stale reads: a commit needs standbys that have promised
 // no later epoch. In async it lets two nodes acknowledge writes. So the lease and consul-watcher's
-// grace together must stay below two TTLs.
+// grace together must stay below two TTLs; see deadmanLead.
 const (
 	leaseTTL    = time.Second
 	leaseFactor = 1.8
@@ -59,6 +59,16 @@ func sessionTTL(v cluster.View, node string) time.Duration {
 // lifetime returns how long a lease lasts after a renewal.
 func lifetime(ttl time.Duration) time.Duration {
 	return time.Duration(float64(ttl) * leaseFactor)
+}
+
+// deadmanTime is how long after its deadline the dead man's switch has killed PostgreSQL. Most of
+// that is consul-watcher's grace.
+const deadmanTime = 200 * time.Millisecond
+
+// deadmanLead returns how long before the end of the lease the switch's deadline must be. With a
+// TTL below 1 s, the session ends less than deadmanTime after the lease.
+func deadmanLead(ttl time.Duration) time.Duration {
+	return max(lifetime(ttl)+deadmanTime-2*ttl, 0)
 }
 
 // leaseKeeper renews the leader lock, and knows until when this node may accept writes. It counts

@@ -395,3 +395,21 @@ func TestLeaseOutlastsAReloadOfTheAgent(t *testing.T) {
 		}
 	})
 }
+
+// Consul frees the lock two TTLs after a renewal. consul-watcher must have fenced the node by then.
+func TestDeadmanFiresBeforeTheSessionEnds(t *testing.T) {
+	const grace, toKill = 150 * time.Millisecond, 50 * time.Millisecond // of consul-watcher
+	for _, factor := range []string{"0.3", "0.5", "0.75", "1", "3"} {
+		var deadline time.Time
+		h := newHandler(t, Options{Node: "a", Hold: func(until time.Time) { deadline = until }})
+		h.view.latest.Nodes = map[string]cluster.Node{"a": {Options: cluster.Options{"check_ttl_multiplier": factor}}}
+		renewed, ttl := time.Now(), h.lock.ttl()
+		h.lock.armDeadman(renewed.Add(lifetime(ttl)))
+		if fires := deadline.Add(grace).Sub(renewed); fires <= lifetime(ttl) || fires+toKill > 2*ttl {
+			t.Errorf("with a TTL of %s, the switch fires %s after a renewal", ttl, fires)
+		}
+		if h.lock.armDeadman(time.Time{}); !deadline.IsZero() {
+			t.Errorf("with a TTL of %s, the switch stays armed", ttl)
+		}
+	}
+}
