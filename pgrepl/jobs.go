@@ -46,7 +46,9 @@ func (a *Access) OpenJobs(ctx context.Context, database string) (_ *pgxpool.Conf
 
 // jobsOwnerSQL refuses a schema that somebody else has prepared, because its code would run as
 // JobsRole.
-const jobsOwnerSQL = `if (select nspowner from pg_namespace where nspname = '` + JobsSchema + `') is distinct from '` + JobsRole + `'::regrole then
+const jobsOwnerSQL = `if to_regnamespace('` + JobsSchema + `') is null then
+	raise 'the schema ` + JobsSchema + ` is missing; restart understudy-job-runner to create it';
+elsif (select nspowner from pg_namespace where nspname = '` + JobsSchema + `') is distinct from '` + JobsRole + `'::regrole then
 	raise 'the schema ` + JobsSchema + ` belongs to another role; drop or rename it';
 end if;`
 

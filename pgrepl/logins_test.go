@@ -78,6 +78,10 @@ func TestJobQueueRefusesASwappedDatabase(t *testing.T) {
 	if err := pool.Ping(ctx); err == nil || !strings.Contains(err.Error(), "belongs to another role") {
 		t.Errorf("a session in the forged database: got %v", err)
 	}
+	asApp("postgres", "drop database app", "create database app")
+	if err := pool.Ping(ctx); err == nil || !strings.Contains(err.Error(), "is missing; restart understudy-job-runner") {
+		t.Errorf("a session in a new database: got %v", err)
+	}
 }
 
 // From PostgreSQL 16 on, whoever creates a role administers it.
