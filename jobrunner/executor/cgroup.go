@@ -60,6 +60,17 @@ func (c cgroup) kill() {
 func (c cgroup) remove() {
 	_ = wait.Until(context.Background(), 5*time.Millisecond, func() (bool, error) {
 		c.kill()
-		return c == "" || !errors.Is(os.Remove(string(c)), syscall.EBUSY), nil
+		return c == "" || !errors.Is(removeTree(string(c)), syscall.EBUSY), nil
 	})
+}
+
+// removeTree removes a cgroup, and first those that the job has created below it.
+func removeTree(dir string) error {
+	entries, _ := os.ReadDir(dir) // a child that stays makes dir busy
+	for _, e := range entries {
+		if e.IsDir() {
+			_ = removeTree(dir + "/" + e.Name())
+		}
+	}
+	return os.Remove(dir)
 }
