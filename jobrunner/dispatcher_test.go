@@ -384,3 +384,35 @@ func TestNotificationsCannotFillTheLog(t *testing.T) {
 		t.Errorf("River logged %d lines, want at most %d", got, limit)
 	}
 }
+
+// A database in SQL_ASCII stores any bytes. One job that is not UTF-8 would fail every fetch.
+func TestEnqueueRefusesInvalidUTF8(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.15.123", "true", false), t.Context()
+	job := &n.host.Config.Jobs[0]
+	job.Parameters, job.SQLRoles = map[string]config.Parameter{"file": {}}, []string{"postgres"}
+	execute(t, n.db, "create database shop encoding 'SQL_ASCII' locale 'C' template template0")
+	app, err := pgx.Connect(ctx, n.db.DSN()+" dbname=shop client_encoding=SQL_ASCII")
+	must(t, err)
+	defer app.Close(ctx)
+	_, err = app.Exec(ctx, "create schema understudy_jobs authorization understudy_jobs")
+	must(t, err)
+	conf := n.poolConfig(t)
+	conf.ConnConfig.Database, conf.ConnConfig.RuntimeParams["client_encoding"] = "shop", "UTF8"
+	q, err := queue.Open(ctx, conf, n.host.Config.Jobs, nil, n.host.Log)
+	must(t, err)
+
+	enqueue := func(file, key string) error {
+		_, err := app.Exec(ctx, "select understudy_jobs.enqueue('import', jsonb_build_object('file', $1::text), $2)", file, key)
+		return err
+	}
+	must(t, enqueue("Müller", "Müller"))
+	for _, err := range []error{enqueue("M\xfcller", ""), enqueue("a", "M\xfcller")} {
+		if err == nil || !strings.Contains(err.Error(), "22021") {
+			t.Errorf("a call in Latin-1: got %v", err)
+		}
+	}
+	if all, err := q.History(ctx, jobs.Filter{Limit: 10}); err != nil || len(all) != 1 {
+		t.Errorf("the history has %+v, %v", all, err)
+	}
+}

@@ -78,6 +78,8 @@ begin
     elsif given - job.parameters <> '{}' or not given ?& job.required or octet_length(given::text) > 65536 then
         raise invalid_parameter_value using message = format('the job %s takes the parameters %s, and needs %s; together at most 64 kB', name, job.parameters, job.required);
     end if;
+    -- A database in SQL_ASCII stores any bytes. A job that is not UTF-8 would fail every fetch.
+    perform convert_to(given::text, 'UTF8');
     -- River never retries: the attempts decide. Priority 1 is for jobs that a failover has left.
     insert into river_job (kind, queue, args, max_attempts, priority, unique_key, unique_states)
     values ('command', name, given, 1, 2, hashed, B'11111111')
