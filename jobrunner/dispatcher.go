@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -31,8 +32,9 @@ type dispatcher struct {
 	queue *queue.Queue
 	nodes *nodes
 
-	next     sync.Map // the next time of a schedule, by name
-	failedAt sync.Map // the time of the last event about a failure, by name
+	next       sync.Map // the next time of a schedule, by name
+	failedAt   sync.Map // the time of the last event about a failure, by name
+	notStarted sync.Map // why a job's last try has not started, by ID
 }
 
 // dispatch opens the queue, and works on it until ctx ends.
@@ -107,6 +109,7 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 // work runs the attempts of a job, until it has ended or must wait for a retry.
 func (d *dispatcher) work(ctx context.Context, job queue.Delivery) jobs.Step {
 	declared, _ := d.host.Config.Jobs.Find(job.Name) // only the queues of declared jobs deliver
+	defer d.notStarted.Delete(job.ID)
 	for ctx.Err() == nil {
 		record, err := d.queue.Record(ctx, job.ID)
 		switch step := jobs.Decide(declared.Policy(), record.Attempts, job.Canceled()); {
@@ -143,10 +146,9 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 	order := f.renewal()
 	order.Start = &jobs.Start{ID: job.ID, Number: len(record.Attempts) + 1, Parameters: job.Parameters, Progress: record.Progress}
 	if _, err := f.send(ctx, order); api.IsUndelivered(err) {
-		d.nodes.problem(f.node.Name, err)
+		err = f.noteNotStarted(err)
 		return cmp.Or(d.queue.Save(ctx, job.ID, f.token, jobs.Reply{Result: jobs.Result{Outcome: jobs.NotStarted}}), err)
 	}
-	d.nodes.problem(f.node.Name, nil)
 	return f.run(ctx) // after any other error the attempt may have started
 }
 
@@ -189,8 +191,15 @@ func (d *dispatcher) summaries(ctx context.Context) ([]cluster.JobSummary, error
 	return all, err
 }
 
-// stuck says why jobs wait although none of their name runs, or returns "".
+// stuck says why jobs cannot start, or returns "".
 func (d *dispatcher) stuck(all []cluster.JobSummary) string {
+	var reasons []string // the summaries count such a job as running during each try
+	for _, why := range d.notStarted.Range {
+		reasons = append(reasons, why.(string))
+	}
+	if len(reasons) > 0 {
+		return slices.Min(reasons)
+	}
 	for _, s := range all {
 		if s.Waiting == 0 || s.Running > 0 {
 			continue
@@ -200,8 +209,12 @@ func (d *dispatcher) stuck(all []cluster.JobSummary) string {
 			err = d.nodes.check(declared, d.self)
 		}
 		if err != nil {
-			return fmt.Sprintf("jobs of the name %s wait: %v", s.Name, err)
+			return waitReason(s.Name, err)
 		}
 	}
 	return ""
+}
+
+func waitReason(name string, why error) string {
+	return fmt.Sprintf("jobs of the name %s wait: %v", name, why)
 }

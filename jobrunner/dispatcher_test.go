@@ -3,6 +3,7 @@ package jobrunner
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -382,6 +383,52 @@ func TestNotificationsCannotFillTheLog(t *testing.T) {
 	}
 	if got, limit := lines.Load(), 10+int64(time.Since(began)/(10*time.Second)); got > limit {
 		t.Errorf("River logged %d lines, want at most %d", got, limit)
+	}
+}
+
+// An executor that starts after a typo in understudy.yaml has no good file. The job must wait, and
+// every report must say why, because the alarm needs 30 s without a break.
+func TestJobWaitsForAValidConfiguration(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.15.122", "echo begun; sleep 600", false)
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	loading, loaded := make(chan struct{}, 100), make(chan error)
+	e := jobexecutor.New(func(string) (config.Job, error) {
+		loading <- struct{}{}
+		return n.host.Config.Jobs[0], <-loaded
+	}, t.TempDir(), "")
+	defer e.Close()
+	defer close(loaded)
+	n.useExecutor(t, e)
+	d := n.newTerm(ctx, t)
+	n.problem.Store(new(""))
+	n.dispatcher.Store(d)
+	id, err := d.queue.Enqueue(ctx, jobs.Request{Name: "import"})
+	must(t, err)
+	execute(t, n.db, "update understudy_jobs.river_job set state = 'running'") // as River does
+	ended := make(chan jobs.Step, 1)
+	go func() {
+		ended <- d.work(ctx, queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }})
+	}()
+	waitForAttempt := func() {
+		select {
+		case <-loading:
+		case step := <-ended:
+			t.Fatalf("the job has ended: %s", step.State)
+		}
+	}
+
+	waitForAttempt()
+	loaded <- errors.New("unknown field mail")
+	waitForAttempt()
+	if got, want := n.report(ctx).Problem, "jobs of the name import wait: a has not started one: unknown field mail"; got != want {
+		t.Errorf("during the next try, the problem is %q, want %q", got, want)
+	}
+	loaded <- nil
+	must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return n.report(ctx).Problem == "", nil }))
+	if job, err := d.queue.Job(ctx, id); err != nil || job.State != jobs.Running || len(job.Attempts) != 1 {
+		t.Errorf("after the correction: %+v, %v", job, err)
 	}
 }
 

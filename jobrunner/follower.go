@@ -1,6 +1,7 @@
 package jobrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -80,8 +81,10 @@ func (f *follower) run(ctx context.Context) error {
 		reply.Result.Outcome = jobs.Classify(reply.Result.Outcome, f.resumable, lostDatabase)
 		err = wait.Retry(ctx, renewEvery, func() error { return f.save(ctx, reply) })
 		if reply.Result.Outcome == jobs.NotStarted {
-			return errors.New(f.node.Name + " has not started it")
+			// The former version gives no reason.
+			return f.noteNotStarted(fmt.Errorf("%s has not started one: %s", f.node.Name, cmp.Or(reply.Result.Detail, "no reason given")))
 		}
+		f.notStarted.Delete(f.job.ID)
 		if err != nil || reply.Result.Outcome != "" || ctx.Err() != nil {
 			return err
 		}
@@ -90,6 +93,13 @@ func (f *follower) run(ctx context.Context) error {
 			f.have.Progress = reply.Progress.Checksum()
 		}
 	}
+}
+
+// noteNotStarted keeps for the report why the attempt has not started, and returns that reason.
+func (f *follower) noteNotStarted(why error) error {
+	f.nodes.avoid(f.node.Name, f.job.Name)
+	f.notStarted.Store(f.job.ID, waitReason(f.job.Name, why))
+	return why
 }
 
 func (f *follower) save(ctx context.Context, r jobs.Reply) error {

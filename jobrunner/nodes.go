@@ -32,7 +32,6 @@ type target struct {
 	names    []string // of the jobs that it declares; nil if it does not answer
 	clock    reading
 	attempts int
-	problem  error // why its last attempt has not started
 }
 
 // get returns the entry of a node. The caller holds mu.
@@ -106,11 +105,8 @@ func (all *nodes) take(j config.Job, active cluster.Node) (cluster.Node, reading
 func (all *nodes) check(j config.Job, active cluster.Node) error {
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	r, err := all.place(j, active)
-	if err != nil {
-		return err
-	}
-	return r.problem
+	_, err := all.place(j, active)
+	return err
 }
 
 func (all *nodes) count(node string, change int) {
@@ -119,13 +115,10 @@ func (all *nodes) count(node string, change int) {
 	all.get(node).attempts += change
 }
 
-// problem notes whether an attempt has started on a node. After an error, a runner gets no other
-// attempt until it answers again.
-func (all *nodes) problem(node string, err error) {
+// avoid gives a runner no attempt of a job until its next offer.
+func (all *nodes) avoid(node, job string) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	r := all.get(node)
-	if r.problem = err; err != nil {
-		r.names = nil
-	}
+	r.names = slices.DeleteFunc(r.names, func(name string) bool { return name == job })
 }

@@ -57,16 +57,16 @@ func (a *attempt) hasEnded() bool {
 
 func (a *attempt) run(e *Executor, o jobs.Order) jobs.Result {
 	job, err := e.declared(o.Name)
-	var env []string
-	if err == nil {
-		env, err = job.Arguments(o.Start.Parameters)
+	if err != nil { // the fault is in this node's understudy.yaml, so the job can wait
+		return jobs.Result{Outcome: jobs.NotStarted, Detail: err.Error()}
 	}
+	env, err := job.Arguments(o.Start.Parameters)
 	if err != nil {
 		return jobs.Result{Outcome: jobs.Refused, Detail: err.Error()}
 	}
 	defer e.count(job.Name, -1)
 	if e.count(job.Name, +1) > job.Concurrency {
-		return jobs.Result{Outcome: jobs.NotStarted}
+		return jobs.Result{Outcome: jobs.NotStarted, Detail: "earlier attempts still use up the job's concurrency"}
 	}
 	env = append(env, "JOB_NAME="+job.Name, fmt.Sprint("JOB_ID=", o.Start.ID), fmt.Sprint("JOB_ATTEMPT=", o.Start.Number),
 		fmt.Sprint("JOB_FENCING_TOKEN=", o.Token))

@@ -78,7 +78,9 @@ func (e *Executor) find(o jobs.Order, until time.Time) *attempt {
 	case o.Start == nil:
 		run = func() jobs.Result { return jobs.Unknown }
 	case e.closed || time.Until(until) <= 0:
-		run = func() jobs.Result { return jobs.Result{Outcome: jobs.NotStarted} }
+		run = func() jobs.Result {
+			return jobs.Result{Outcome: jobs.NotStarted, Detail: "its executor is stopping, or the order came too late"}
+		}
 	default:
 		a.extend(until)
 	}
