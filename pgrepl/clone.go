@@ -177,7 +177,7 @@ func (cp *Copier) swapIn(ctx context.Context, temp string) error {
 			cp.cfg.Logger.Warn("could not release the shared memory of the old server", "error", err)
 		}
 	}
-	return cp.user.Do(func() error { return syncPath(filepath.Dir(cp.cfg.DataDir)) })
+	return cp.user.Do(func() error { return syncDir(filepath.Dir(cp.cfg.DataDir)) })
 }
 
 // checkSettings fails if this node cannot run with the ALTER SYSTEM settings of a copy. It first
@@ -208,7 +208,7 @@ func (cp *Copier) exchange(temp string) (old string, err error) {
 	if err := os.Rename(temp, old); err != nil {
 		return "", err
 	}
-	if err := syncPath(filepath.Dir(old)); err != nil {
+	if err := syncDir(filepath.Dir(old)); err != nil {
 		return "", err
 	}
 	err = unix.Renameat2(unix.AT_FDCWD, old, unix.AT_FDCWD, cp.cfg.DataDir, unix.RENAME_EXCHANGE)
@@ -248,7 +248,7 @@ func (cp *Copier) finishCopy(ctx context.Context, from Upstream) error {
 	if err := cp.user.remove(rewindMark(cp.cfg.DataDir), asideMark(cp.cfg.DataDir)); err != nil {
 		return err
 	}
-	if err := syncPath(filepath.Dir(cp.cfg.DataDir)); err != nil {
+	if err := syncDir(filepath.Dir(cp.cfg.DataDir)); err != nil {
 		return err
 	}
 	return cp.data.MarkComplete(ctx)

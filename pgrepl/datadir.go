@@ -13,7 +13,6 @@ import (
 
 	"github.com/prometheus/procfs"
 
-	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -36,7 +35,7 @@ func (d *DataDir) postmaster() int {
 // readPIDFile returns the PID and the status in postmaster.pid, or zero values.
 func (d *DataDir) readPIDFile() (pid int, status string) {
 	const statusLine = 7
-	text, _ := command.ReadRegular(filepath.Join(d.cfg.DataDir, "postmaster.pid"))
+	text, _ := d.user.ReadFile(filepath.Join(d.cfg.DataDir, "postmaster.pid"))
 	lines := strings.Split(string(text), "\n")
 	pid, _ = strconv.Atoi(strings.TrimSpace(lines[0]))
 	if len(lines) > statusLine {

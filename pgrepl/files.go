@@ -32,7 +32,7 @@ func (u *systemUser) replaceFile(file, text string, mode os.FileMode) (sync func
 		if err := f.Sync(); err != nil {
 			return fmt.Errorf("sync %s: %w", file, err)
 		}
-		return syncPath(filepath.Dir(file))
+		return syncDir(filepath.Dir(file))
 	}, nil
 }
 
@@ -101,9 +101,10 @@ func (u *systemUser) refreshFile(file, text string, mode os.FileMode) error {
 	return u.writeFile(file, text, mode)
 }
 
-// syncPath makes the entries of a folder, or the content of a file, durable.
-func syncPath(path string) error {
-	f, err := os.Open(path)
+// syncDir makes the entries of a folder durable. It opens nothing but a folder, so root may call
+// it where PostgreSQL's user can plant a FIFO or a link to a device.
+func syncDir(path string) error {
+	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_DIRECTORY, 0)
 	if err != nil {
 		return fmt.Errorf("sync: %w", err)
 	}
@@ -143,7 +144,7 @@ func createDir(dir string, mode os.FileMode) error {
 	if err := os.Mkdir(dir, mode); err != nil && !os.IsExist(err) {
 		return fmt.Errorf("create folder: %w", err)
 	}
-	return syncPath(filepath.Dir(dir))
+	return syncDir(filepath.Dir(dir))
 }
 
 // remove is removeFiles as PostgreSQL's user.

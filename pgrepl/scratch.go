@@ -66,9 +66,10 @@ func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 // RemoveScratch deletes a scratch directory, also that of a killed process.
 func (s *Server) RemoveScratch(dir string) error {
 	if s.isBesideDataDir(dir) {
-		return s.Data.user.Do(func() error { return removeScratch(dir) })
+		return s.Data.user.removeScratch(dir)
 	}
-	return removeScratch(dir) // PostgreSQL's user cannot write to the parent
+	s.Data.user.releaseMemory(dir)
+	return os.RemoveAll(dir) // PostgreSQL's user cannot write to the parent
 }
 
 // isBesideDataDir reports whether dir is in the folder that PostgreSQL's user controls.
@@ -76,9 +77,14 @@ func (s *Server) isBesideDataDir(dir string) bool {
 	return filepath.Dir(dir) == filepath.Dir(s.DataDir)
 }
 
-func removeScratch(dir string) error {
-	_ = ReleaseMemory(dir) // there is none unless its server was killed
-	return os.RemoveAll(dir)
+func (u *systemUser) removeScratch(dir string) error {
+	u.releaseMemory(dir)
+	return u.removeAll(dir)
+}
+
+// releaseMemory is ReleaseMemory as PostgreSQL's user. There is none unless a server was killed.
+func (u *systemUser) releaseMemory(dir string) {
+	_ = u.Do(func() error { return ReleaseMemory(dir) })
 }
 
 // Close frees all but the directory.
@@ -321,7 +327,7 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 		if err := cp.user.rename(with, dir); err != nil {
 			return err
 		}
-		if err := syncPath(filepath.Dir(dir)); err != nil {
+		if err := syncDir(filepath.Dir(dir)); err != nil {
 			return err
 		}
 	}
@@ -368,7 +374,7 @@ func (cp *Copier) Seed(ctx context.Context, from Upstream, fill func(dir string)
 	defer unlock()
 	temp := cloneDir(cp.cfg.DataDir)
 	if err := fill(temp); err != nil {
-		return errors.Join(err, cp.user.Do(func() error { return removeScratch(temp) }))
+		return errors.Join(err, cp.user.removeScratch(temp))
 	}
 	if id, err := cp.user.systemID(temp); err != nil || id != from.SystemID {
 		return cmp.Or(err, fmt.Errorf("%w: the backup has system identifier %s and the cluster %s", ErrForeign, id, from.SystemID))

@@ -154,7 +154,7 @@ func (r *Replication) forget(ctx context.Context, files []string) error {
 	if err := r.user.remove(files...); err != nil {
 		return err
 	}
-	if err := syncPath(filepath.Join(r.cfg.DataDir, "pg_wal")); err != nil {
+	if err := syncDir(filepath.Join(r.cfg.DataDir, "pg_wal")); err != nil {
 		return err
 	}
 	if r.data.postmaster() == 0 {
