@@ -119,7 +119,9 @@ func hasSkippedFiles(err error) bool {
 // has set up its handlers, and such a dump includes the environment.
 //
 // The file has a name in /proc, and PostgreSQL's user can plant a link to it where understudy reads
-// or writes with that user's rights. So only restic's capability opens it, and nothing changes it.
+// or writes with that user's rights. The seals keep its content, and make command.OpenRegular
+// refuse it. Mode 0 alone would not suffice: restic follows links when it changes the mode of a
+// file in the repository.
 func keyFile(key string) (*os.File, error) {
 	fd, err := unix.MemfdCreate("key", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {

@@ -90,6 +90,13 @@ func TestNoLinkReachesTheKey(t *testing.T) {
 	if os.WriteFile(link, []byte("another key"), 0o600) == nil {
 		t.Error("the key can be replaced")
 	}
+	changed, err := keyFile("key")
+	must(t, err)
+	defer changed.Close()
+	must(t, changed.Chmod(0o400)) // restic does that, by a link in place of its lock
+	if text, err := command.ReadRegular(fmt.Sprintf("/proc/self/fd/%d", changed.Fd())); err == nil {
+		t.Errorf("after a change of its mode, a link reads %q", text)
+	}
 	if os.Geteuid() != 0 { // without a capability, its user can read the key's own file too
 		return
 	}

@@ -174,14 +174,15 @@ func (r Runner) ReadFile(name string) (text []byte, err error) {
 
 // OpenRegular opens an existing file, and fails unless it is a regular one. Use it for the files of
 // another user, also within Do: a link to /dev/tty leads to this process's terminal, and a FIFO
-// blocks.
+// blocks. It also refuses a sealed memfd, which may hold a secret: a link to /proc/self/fd leads to
+// it. openat2 could refuse all such links, but RestrictSUIDSGID= in our units disables that call.
 func OpenRegular(name string, flag int) (*os.File, error) {
 	f, err := os.OpenFile(name, flag|unix.O_NONBLOCK|unix.O_NOCTTY, 0)
 	if err != nil {
 		return nil, err
 	}
 	info, err := f.Stat()
-	if err == nil && !info.Mode().IsRegular() {
+	if err == nil && (!info.Mode().IsRegular() || isSealed(f)) {
 		err = &os.PathError{Op: "open", Path: name, Err: errors.New("not a regular file")}
 	}
 	if err != nil {
@@ -189,6 +190,12 @@ func OpenRegular(name string, flag int) (*os.File, error) {
 		return nil, err
 	}
 	return f, nil
+}
+
+// isSealed reports whether f is a memfd that is sealed against writes.
+func isSealed(f *os.File) bool {
+	seals, err := unix.FcntlInt(f.Fd(), unix.F_GET_SEALS, 0)
+	return err == nil && seals&unix.F_SEAL_WRITE != 0
 }
 
 // ReadRegular is os.ReadFile with the checks of OpenRegular.
