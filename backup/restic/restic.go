@@ -64,7 +64,26 @@ func (r *Repository) PrepareCacheDir() {
 // ErrEmpty means that the repository does not exist yet, or is not mounted.
 var ErrEmpty = errors.New("there are no backups of files")
 
-// run runs restic. op.Argv holds only the arguments.
+// read runs a command that changes nothing in the repository. It takes no lock, which is a file.
+func (r *Repository) read(ctx context.Context, op command.Op) (string, error) {
+	op.Argv = slices.Concat([]string{"--no-lock"}, op.Argv)
+	return r.run(ctx, op)
+}
+
+// write runs a command that changes the repository, always under Landlock.
+//
+// restic renames the files that it writes. With links, PostgreSQL's user could make it move a
+// directory of that user to a place that only the capability reaches, and follow it there. Any
+// Landlock ruleset forbids a rename between directories.
+func (r *Repository) write(ctx context.Context, op command.Op) error {
+	if op.Readable == nil {
+		op.Readable = []string{"/"}
+	}
+	_, err := r.run(ctx, op)
+	return err
+}
+
+// run runs restic for read and write. op.Argv holds only the arguments.
 func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	key, err := keyFile(r.Key)
 	if err != nil {
@@ -78,12 +97,6 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	}
 	if !r.usesCache() {
 		op.Argv = slices.Concat([]string{"--no-cache"}, op.Argv)
-	}
-	// restic renames the files that it writes to the repository. With links, PostgreSQL's user could
-	// make it move a directory of that user to a place that only the capability reaches, and follow
-	// it there. Any Landlock ruleset forbids a rename between directories.
-	if writes := !slices.Contains(op.Argv, "--no-lock"); writes && op.Readable == nil {
-		op.Readable = []string{"/"}
 	}
 	op.Argv = slices.Concat([]string{Program}, op.Argv)
 	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD_FILE=/proc/self/fd/0", "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
@@ -152,7 +165,7 @@ var missingConfig = regexp.MustCompile(`unable to open config file: .*(no such f
 func (r *Repository) Init(ctx context.Context) error {
 	_, err := r.List(ctx)
 	if errors.Is(err, ErrEmpty) {
-		_, err = r.run(ctx, command.Op{Label: "create the repository", Argv: []string{"init", "--repository-version=2"}})
+		err = r.write(ctx, command.Op{Label: "create the repository", Argv: []string{"init", "--repository-version=2"}})
 	}
 	return err
 }
@@ -298,10 +311,10 @@ func IsLocked(err error) bool { return err != nil && strings.Contains(err.Error(
 // in its way. Another host's lock is stale after 30 minutes. Until then that host may be only cut
 // off, and a deletion would remove the data of its running backup.
 func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
-	_, err := r.run(ctx, op)
+	err := r.write(ctx, op)
 	if IsLocked(err) {
-		if _, err = r.run(ctx, command.Op{Label: "remove stale locks", Argv: []string{"unlock"}}); err == nil {
-			_, err = r.run(ctx, op)
+		if err = r.write(ctx, command.Op{Label: "remove stale locks", Argv: []string{"unlock"}}); err == nil {
+			err = r.write(ctx, op)
 		}
 	}
 	return err
@@ -309,7 +322,7 @@ func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
 
 // List returns the backups, oldest first.
 func (r *Repository) List(ctx context.Context) (all []backups.FileBackup, err error) {
-	out, err := r.run(ctx, command.Op{Label: "list the backups of files", Argv: []string{"snapshots", "--json", "--no-lock"}})
+	out, err := r.read(ctx, command.Op{Label: "list the backups of files", Argv: []string{"snapshots", "--json"}})
 	if err != nil {
 		return nil, err
 	}
@@ -362,7 +375,7 @@ var ErrBinaryNames = errors.New("the backup has names that are not UTF-8")
 // Files lists a backup. The files lack the names of their owners, and the targets of links.
 func (r *Repository) Files(ctx context.Context, id string) (files []cluster.FileVersion, err error) {
 	var invalid error
-	_, err = r.run(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", "--no-lock", id},
+	_, err = r.read(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", id},
 		Out: command.Lines(func(line string) {
 			var n struct {
 				Path     string
@@ -429,12 +442,12 @@ func damagedAmong(paths []cluster.FilePath, stderr string) (damaged []cluster.Fi
 // Restore writes paths of a backup below dir, or all of it without paths. It checks their content.
 // After an error, any file in dir may be wrong. With paths, the error may be a *DamagedError.
 func (r *Repository) Restore(ctx context.Context, id, dir string, paths []cluster.FilePath) error {
-	argv := []string{"restore", "--no-lock", "--no-cache", "--target=" + dir}
+	argv := []string{"restore", "--no-cache", "--target=" + dir}
 	for _, p := range paths {
 		argv = append(argv, "--include="+patternCharacter.ReplaceAllString(string(p), "?"))
 	}
 	var stderr strings.Builder
-	_, err := r.run(ctx, command.Op{Label: "fetch files of backup " + id[:8], Argv: append(argv, "--", id),
+	_, err := r.read(ctx, command.Op{Label: "fetch files of backup " + id[:8], Argv: append(argv, "--", id),
 		Capabilities: []uintptr{unix.CAP_DAC_OVERRIDE, unix.CAP_CHOWN, unix.CAP_FOWNER},
 		Line:         func(line string) { stderr.WriteString(line + "\n") }})
 	if err == nil || ctx.Err() != nil {
@@ -451,7 +464,7 @@ var patternCharacter = regexp.MustCompile(`[*?\[\\]`)
 // CountFiles returns the number of regular files in a backup. It ignores the cache, so it fails if
 // the repository has lost a directory listing.
 func (r *Repository) CountFiles(ctx context.Context, id string) (files int, err error) {
-	_, err = r.run(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", "--no-lock", "--no-cache", id}, Background: true,
+	_, err = r.read(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", "--no-cache", id}, Background: true,
 		Out: command.Lines(func(line string) {
 			var n struct{ Type string }
 			if json.Unmarshal([]byte(line), &n) == nil && n.Type == "file" {
@@ -464,7 +477,7 @@ func (r *Repository) CountFiles(ctx context.Context, id string) (files int, err 
 // Dump writes a whole backup as a tar archive. If restic cannot read a directory listing, it may
 // end the archive early and report no error. So compare the result with CountFiles.
 func (r *Repository) Dump(ctx context.Context, id string, to io.Writer) error {
-	_, err := r.run(ctx, command.Op{Label: "read backup " + id[:8], Argv: []string{"dump", "--no-lock", "--no-cache", "--archive=tar", id, "/"}, Out: to, Background: true})
+	_, err := r.read(ctx, command.Op{Label: "read backup " + id[:8], Argv: []string{"dump", "--no-cache", "--archive=tar", id, "/"}, Out: to, Background: true})
 	return err
 }
 
@@ -476,8 +489,8 @@ func (r *Repository) Delete(ctx context.Context, progress func(string), ids ...s
 
 // Verify reads all backups, and checks their checksums.
 func (r *Repository) Verify(ctx context.Context) error {
-	// A lock would stop the backups for as long as this takes.
-	_, err := r.run(ctx, command.Op{Label: "verify the backups of files", Argv: []string{"check", "--read-data", "--no-lock", "--no-cache"}, Background: true})
+	// It takes no lock, which would stop the backups for as long as this takes.
+	_, err := r.read(ctx, command.Op{Label: "verify the backups of files", Argv: []string{"check", "--read-data", "--no-cache"}, Background: true})
 	if err != nil && strings.Contains(err.Error(), "repository contains errors") {
 		err = fmt.Errorf("the backups of files are damaged, unless one was being deleted just now: %w", err)
 	}
