@@ -1,0 +1,131 @@
+package restic
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
+)
+
+// List returns the backups, oldest first.
+func (r *Repository) List(ctx context.Context) (all []backups.FileBackup, err error) {
+	out, err := r.read(ctx, command.Op{Label: "list the backups of files", Argv: []string{"snapshots", "--json"}})
+	if err != nil {
+		return nil, err
+	}
+	var snapshots []struct {
+		ID, Hostname string
+		Time         time.Time
+		Tags         []string
+	}
+	if err := json.Unmarshal([]byte(out), &snapshots); err != nil {
+		return nil, fmt.Errorf("list the backups of files: %w", err)
+	}
+	for _, s := range snapshots {
+		b := backups.FileBackup{ID: s.ID, At: s.Time, Node: s.Hostname, Users: map[int]string{}, Groups: map[int]string{}}
+		for _, tag := range s.Tags {
+			readTag(&b, tag)
+		}
+		if b.Cluster != "" { // otherwise somebody else has made it
+			all = append(all, b)
+		}
+	}
+	slices.SortStableFunc(all, func(a, b backups.FileBackup) int { return a.At.Compare(b.At) })
+	return all, nil
+}
+
+func readTag(b *backups.FileBackup, tag string) {
+	key, value, _ := strings.Cut(tag, "=")
+	digits, name, _ := strings.Cut(value, ":")
+	switch number, _ := strconv.Atoi(digits); key {
+	case "cluster":
+		b.Cluster = value
+	case "position":
+		if lsn, err := wal.ParseLSN(name); err == nil {
+			b.Position = wal.Position{Timeline: wal.Timeline(number), LSN: lsn}
+		}
+	case "user":
+		b.Users[number] = name
+	case "group":
+		b.Groups[number] = name
+	case "unmerged":
+		b.Unmerged = true
+	case "ignored":
+		text, _ := url.QueryUnescape(value)
+		_ = json.Unmarshal([]byte(text), &b.Ignored) // the backup is usable without
+	}
+}
+
+// ErrBinaryNames means that a backup has a name that is not UTF-8, which restic cannot list.
+var ErrBinaryNames = errors.New("the backup has names that are not UTF-8")
+
+// Files lists a backup. The files lack the names of their owners, and the targets of links.
+func (r *Repository) Files(ctx context.Context, id string) (files []cluster.FileVersion, err error) {
+	var invalid error
+	_, err = r.read(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", id},
+		Out: command.Lines(func(line string) {
+			var n struct {
+				Path     string
+				UID, GID int
+				Size     int64
+				Mode     fs.FileMode
+				MTime    time.Time
+				CTime    time.Time
+			}
+			if err := json.Unmarshal([]byte(line), &n); err != nil {
+				invalid = fmt.Errorf("list the files of backup %s: %w", id[:8], err)
+			}
+			if strings.ContainsRune(n.Path, utf8.RuneError) {
+				invalid = cmp.Or(invalid, ErrBinaryNames)
+			}
+			if n.Path != "" {
+				files = append(files, cluster.FileVersion{File: cluster.File{Path: cluster.FilePath(n.Path), Size: n.Size, Written: n.MTime},
+					Changed: n.CTime, Mode: n.Mode, Owner: &cluster.FileOwner{UID: n.UID, GID: n.GID}})
+			}
+		})})
+	return files, cmp.Or(err, invalid)
+}
+
+// CountFiles returns the number of regular files in a backup. It ignores the cache, so it fails if
+// the repository has lost a directory listing.
+func (r *Repository) CountFiles(ctx context.Context, id string) (files int, err error) {
+	_, err = r.read(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", "--no-cache", id}, Background: true,
+		Out: command.Lines(func(line string) {
+			var n struct{ Type string }
+			if json.Unmarshal([]byte(line), &n) == nil && n.Type == "file" {
+				files++
+			}
+		})})
+	return files, err
+}
+
+// Dump writes a whole backup as a tar archive. If restic cannot read a directory listing, it may
+// end the archive early and report no error. So compare the result with CountFiles.
+func (r *Repository) Dump(ctx context.Context, id string, to io.Writer) error {
+	_, err := r.read(ctx, command.Op{Label: "read backup " + id[:8], Argv: []string{"dump", "--no-cache", "--archive=tar", id, "/"}, Out: to, Background: true})
+	return err
+}
+
+// Verify reads all backups, and checks their checksums.
+func (r *Repository) Verify(ctx context.Context) error {
+	// It takes no lock, which would stop the backups for as long as this takes.
+	_, err := r.read(ctx, command.Op{Label: "verify the backups of files", Argv: []string{"check", "--read-data", "--no-cache"}, Background: true})
+	if err != nil && strings.Contains(err.Error(), "repository contains errors") {
+		err = fmt.Errorf("the backups of files are damaged, unless one was being deleted just now: %w", err)
+	}
+	return err
+}

@@ -1,0 +1,186 @@
+package restic
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/folders"
+	"github.com/understudy-ha/understudy/internal/command"
+)
+
+// Init creates the repository, unless it exists.
+func (r *Repository) Init(ctx context.Context) error {
+	_, err := r.List(ctx)
+	if errors.Is(err, ErrEmpty) {
+		err = r.write(ctx, command.Op{Label: "create the repository", Argv: []string{"init", "--repository-version=2"}})
+	}
+	return err
+}
+
+// Backup saves paths, which are relative to root. b describes the new backup, except for its ID.
+func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root string, paths []string, progress func(string)) error {
+	argv := []string{"backup", "--json", "--host=" + b.Node, "--time=" + b.At.UTC().Format(time.DateTime),
+		"--exclude=" + folders.TempPrefix + "*", "--tag=cluster=" + b.Cluster,
+		fmt.Sprintf("--tag=position=%d:%s", b.Position.Timeline, b.Position.LSN)}
+	if b.Unmerged {
+		argv = append(argv, "--tag=unmerged")
+	}
+	if len(b.Ignored) > 0 {
+		text, _ := json.Marshal(b.Ignored) // cannot fail for this type
+		// restic splits a tag at commas.
+		argv = append(argv, "--tag=ignored="+url.QueryEscape(string(text)))
+	}
+	for _, path := range paths {
+		argv = append(argv, "--exclude="+patternCharacter.ReplaceAllString(path, "?")+"/"+folders.MarkerDir)
+	}
+	for kind, names := range map[string]map[int]string{"user": b.Users, "group": b.Groups} {
+		for id, name := range names {
+			argv = append(argv, fmt.Sprintf("--tag=%s=%d:%s", kind, id, name))
+		}
+	}
+	unreadable := ""
+	err := repeatIfReplaced("/etc/resolv.conf", func() error {
+		unreadable = ""
+		err := r.unlocking(ctx, command.Op{Label: "back up the files", Argv: append(argv, paths...), Dir: root, Background: true,
+			Env: []string{showProgress}, Out: backupProgress(progress), Readable: r.readable(root, paths),
+			Line: func(line string) {
+				if isUnreadable(root, line) {
+					unreadable = line
+				}
+			}})
+		if hasSkippedFiles(err) {
+			return nil
+		}
+		return err
+	})
+	if err == nil && unreadable != "" {
+		return fmt.Errorf("the backup lacks a file that restic cannot read, so a restore may remove it; "+
+			"if the next backup fails too, repair or delete the file: %s", unreadable)
+	}
+	return err
+}
+
+// repeatIfReplaced repeats a failed run if a file was replaced during it. Landlock allows only the
+// old file, so restic can resolve no names once a DHCP client has replaced resolv.conf.
+func repeatIfReplaced(file string, run func() error) error {
+	for {
+		before, statErr := os.Stat(file)
+		err := run()
+		if err == nil || statErr != nil {
+			return err
+		}
+		if after, statErr := os.Stat(file); statErr != nil || os.SameFile(before, after) && after.ModTime().Equal(before.ModTime()) {
+			return err
+		}
+	}
+}
+
+// hostFiles are what restic needs to start, to reach S3 and to name owners. Without CacheDir, it
+// writes its packs to /tmp, which is private in backup-runner's unit.
+var hostFiles = []string{Program, "/lib", "/lib64", "/usr/lib", "/etc/ld.so.cache", "/tmp",
+	"/etc/nsswitch.conf", "/etc/passwd", "/etc/group", "/etc/hosts", "/etc/host.conf", "/etc/gai.conf",
+	"/etc/resolv.conf", "/etc/ssl/certs"}
+
+// readable returns all that a backup of paths may read. restic lists a directory, and then opens
+// its files by their whole path. Meanwhile the application can replace that directory with a link.
+func (r *Repository) readable(root string, paths []string) (all []string) {
+	for _, path := range append([]string{r.Location, r.CacheDir, r.CAFile}, hostFiles...) {
+		if target, err := filepath.EvalSymlinks(path); err == nil && filepath.IsAbs(target) {
+			all = append(all, target)
+		}
+	}
+	if target, err := filepath.EvalSymlinks(root); err == nil {
+		root = target
+	}
+	for _, path := range paths {
+		all = append(all, filepath.Join(root, path))
+	}
+	return all
+}
+
+// showProgress makes restic print its status every two seconds, even while it hangs.
+const showProgress = "RESTIC_PROGRESS_FPS=0.5"
+
+// backupProgress calls progress for each status of a backup that differs from the one before.
+func backupProgress(progress func(string)) io.Writer {
+	type status struct {
+		Done  float64 `json:"percent_done"`
+		Files int64   `json:"files_done"`
+		Found int64   `json:"total_files"`
+	}
+	var last status
+	return command.Lines(func(line string) {
+		var now status
+		if json.Unmarshal([]byte(line), &now) == nil && now != last && now != (status{}) {
+			last = now
+			progress(fmt.Sprintf("%.0f%% of the files", now.Done*100))
+		}
+	})
+}
+
+// isUnreadable reports whether a line of restic is an error about a file that still exists. The
+// application may delete files during a backup. restic 0.14 gives some of those errors no text.
+func isUnreadable(root, line string) bool {
+	if !strings.Contains(line, `"message_type":"error"`) || fileIsGone.MatchString(line) {
+		return false
+	}
+	var about struct{ Item string }
+	// JSON has replaced the bytes of a name that is not UTF-8.
+	if json.Unmarshal([]byte(line), &about) != nil || strings.ContainsRune(about.Item, utf8.RuneError) {
+		return true
+	}
+	if !filepath.IsAbs(about.Item) {
+		about.Item = filepath.Join(root, about.Item)
+	}
+	_, err := os.Lstat(about.Item)
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+var fileIsGone = regexp.MustCompile(`"Err":2\b|no such file or directory`)
+
+// IsLocked reports whether a command has failed because another restic has locked the repository.
+func IsLocked(err error) bool { return err != nil && strings.Contains(err.Error(), "already locked") }
+
+// unlocking runs a command that locks the repository. First it removes stale locks, if any are
+// in its way. Another host's lock is stale after 30 minutes. Until then that host may be only cut
+// off, and a deletion would remove the data of its running backup.
+func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
+	err := r.write(ctx, op)
+	if IsLocked(err) {
+		if err = r.write(ctx, command.Op{Label: "remove stale locks", Argv: []string{"unlock"}}); err == nil {
+			err = r.write(ctx, op)
+		}
+	}
+	return err
+}
+
+// Delete deletes backups, and the data that no other backup needs.
+func (r *Repository) Delete(ctx context.Context, progress func(string), ids ...string) error {
+	return r.unlocking(ctx, command.Op{Label: "delete backups of files", Argv: append([]string{"forget", "--prune"}, ids...), Background: true,
+		Env: []string{showProgress}, Out: deleteProgress(progress)})
+}
+
+var elapsedTime = regexp.MustCompile(`^\[[\d:]+\]`)
+
+// deleteProgress calls progress for each line that differs from the last in more than its time.
+func deleteProgress(progress func(string)) io.Writer {
+	last := ""
+	return command.Lines(func(line string) {
+		if line = elapsedTime.ReplaceAllString(line, ""); line != last {
+			last = line
+			progress("deleting old backups")
+		}
+	})
+}
