@@ -144,17 +144,19 @@ func checkRunDir(dir string) []finding {
 	}}
 }
 
-// judgeLandlock returns a finding for a host that backs up folders.
+// judgeLandlock returns a finding for a host that makes backups. restic runs there even without
+// folders, because it saves the host's configuration.
 func judgeLandlock(h *node.Host, hasLandlock bool) []finding {
 	switch {
-	case h.Record.Node.Kind != cluster.Manager || h.Config.Backup == nil || len(h.Config.Files) == 0:
+	case h.Record.Node.Kind != cluster.Manager || h.Config.Backup == nil:
 		return nil
 	case hasLandlock:
 		return outcome("this host has Landlock, which confines the backups of files", nil)
 	}
 	return []finding{{
 		Result: string(health.Warning),
-		Text:   "this host has no Landlock, so the application's user can get any file of the host into a backup",
+		Text: "this host has no Landlock, so the application's user or a database superuser can get any file of the host into a backup; " +
+			"if the repository is a directory, that superuser can also make restic rename files, and may become root",
 		Remedy: "Boot a kernel that lists landlock in /sys/kernel/security/lsm, such as Debian's. In a container, also allow the system calls landlock_*.",
 	}}
 }

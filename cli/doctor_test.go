@@ -59,7 +59,7 @@ func TestDoctorWarnsOfBackupsWithoutLandlock(t *testing.T) {
 		"no Landlock": {cluster.Manager, config.Config{Backup: backup, Files: folders}, false, "warning"},
 		"Landlock":    {cluster.Manager, config.Config{Backup: backup, Files: folders}, true, "ok"},
 		"no backups":  {cluster.Manager, config.Config{Files: folders}, false, ""},
-		"no folders":  {cluster.Manager, config.Config{Backup: backup}, false, ""},
+		"no folders":  {cluster.Manager, config.Config{Backup: backup}, false, "warning"},
 		"a runner":    {cluster.Runner, config.Config{Backup: backup, Files: folders}, false, ""},
 	} {
 		var out strings.Builder
