@@ -311,7 +311,7 @@ func snapshotCommand() *urfave.Command {
 		Name: "snapshot", Usage: "move the application's data to another host, as one file",
 		Subcommands: []*urfave.Command{
 			{Name: "create", Usage: "write the database, the files and the configuration into one file", ArgsUsage: "FILE", Action: onHost(createSnapshot, "FILE"),
-				UsageText: "understudy snapshot create FILE\n\nIn a cluster, run it on the active node.\nThe file is not encrypted, and holds the application's secrets.\n\nexample: understudy snapshot create /var/tmp/redmine.zip"},
+				UsageText: "understudy snapshot create FILE\n\nIn a cluster, run it on the active node.\nThe file is not encrypted, and holds the application's secrets.\nIf you do not trust the application's database roles, stop the application first.\nDuring the dump, a connected role can run its code as a superuser.\n\nexample: understudy snapshot create /var/tmp/redmine.zip"},
 			{Name: "restore", Usage: "replace the data of this host; its cluster may have no other member", ArgsUsage: "FILE", Action: onHost(restoreSnapshot, "FILE"),
 				Flags:     []urfave.Flag{&urfave.BoolFlag{Name: "yes", Usage: "confirm the restore, or continue it"}},
 				UsageText: "understudy snapshot restore [--yes] FILE\n\nWithout --yes the command only says what it would do.\n\nexample: understudy snapshot restore --yes /var/tmp/redmine.zip"},

@@ -278,7 +278,8 @@ func (s *Setup) login(ctx context.Context) ([]string, error) {
 // closedSQL lists the databases that pg_dumpall would skip without a word.
 const closedSQL = `select string_agg(quote_ident(datname), ', ') from pg_database where not datallowconn and datname <> 'template0'`
 
-// Dump writes all databases and roles as SQL.
+// Dump writes all databases and roles as SQL. A role that changes its objects meanwhile can make
+// pg_dump run its code as a superuser; see the known limits in docs/explanation/security.md.
 func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 	login, err := s.login(ctx)
 	if err != nil {
