@@ -170,7 +170,9 @@ func (p Point) fetch(ctx context.Context, pg *pgrepl.Server, dir string, progres
 	if err != nil {
 		return nil, err
 	}
-	if err := p.repo.Database.Restore(ctx, p.Base.ID, dir, progress); err != nil {
+	if err := scratch.WatchSpace(ctx, func(ctx context.Context) error {
+		return p.repo.Database.Restore(ctx, p.Base.ID, dir, progress)
+	}); err != nil {
 		scratch.Close()
 		return nil, err
 	}

@@ -255,7 +255,7 @@ func (cp *Copier) finishCopy(ctx context.Context, from Upstream) error {
 }
 
 // headroom is the free space that a clone needs beyond the size of the database, for WAL that is
-// streamed meanwhile and for file system overhead.
+// streamed meanwhile and for file system overhead. A Scratch leaves as much to the real server.
 const headroom = 256 << 20
 
 func (cp *Copier) enoughSpace(size int64) error {

@@ -76,6 +76,9 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 	}}
 	before, _ := s.Data.ControlData(ctx) // run reports the error
 	err = s.run(ctx, op, append(settings, setting{"restore_command", r.Command}, setting{"recovery_target_timeline", strconv.Itoa(int(r.Timeline))}), do)
+	if errors.Is(err, ErrNoSpace) { // any complaint is a result of the shutdown
+		return got, err
+	}
 	// Without hot_standby, replay checks no limit until it needs room for a prepared transaction.
 	// By then it has written the primary's new limit to pg_control, where run finds it.
 	if err != nil && strings.Contains(complaint, "maximum number of prepared transactions reached") {

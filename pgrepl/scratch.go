@@ -33,7 +33,7 @@ type Scratch struct {
 }
 
 // NewScratch creates an empty scratch directory, and deletes what was there. The caller must call
-// Close. size is how much the directory will hold.
+// Close. size is how much the directory will hold at first; WatchSpace limits its growth.
 func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 	user := s.Data.user
 	if err := s.RemoveScratch(dir); err != nil {
@@ -111,9 +111,40 @@ func (s *Scratch) MakeStandalone() error {
 			"max_replication_slots = 100\nmax_prepared_transactions = 100\nmax_logical_replication_workers = 0\n", confQuote(s.DataDir))))
 }
 
+// spaceInterval is how often WatchSpace measures. The storage check fails 192 MB below headroom,
+// and a server must not write that much between two measurements.
+const spaceInterval = 20 * time.Millisecond
+
+// WatchSpace calls work, which writes to the directory. If the disk's free space falls below
+// headroom, it cancels work and returns ErrNoSpace. The caller must then remove the directory.
+func (s *Scratch) WatchSpace(ctx context.Context, work func(context.Context) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	parent := filepath.Dir(s.DataDir)
+	go func() {
+		cancel(wait.Until(ctx, spaceInterval, func() (bool, error) {
+			if free, err := freeSpace(parent); err == nil && free < headroom {
+				return true, fmt.Errorf("%w: stopped because less than %s were left at %s. "+
+					"Make room there for a whole copy of the database, and try again", ErrNoSpace, megabytes(headroom), parent)
+			}
+			return false, nil
+		}))
+	}()
+	err := work(ctx)
+	if cause := context.Cause(ctx); errors.Is(cause, ErrNoSpace) {
+		return cause // even if err is nil: a server that is told to stop exits with status 0
+	}
+	return err
+}
+
 // run starts the server, calls do once it accepts sessions, and shuts it down. Without do it waits
 // until the server ends by itself. Settings on the command line override ALTER SYSTEM.
 func (s *Scratch) run(ctx context.Context, op command.Op, settings []setting, do func() error) error {
+	op.Stop = syscall.SIGQUIT // an immediate shutdown; after SIGTERM, the sessions continue to write
+	return s.WatchSpace(ctx, func(ctx context.Context) error { return s.runUnwatched(ctx, op, settings, do) })
+}
+
+func (s *Scratch) runUnwatched(ctx context.Context, op command.Op, settings []setting, do func() error) error {
 	control, err := s.Data.ControlData(ctx)
 	if err != nil {
 		return err

@@ -2,10 +2,12 @@ package pgrepl_test
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"os"
 	"os/exec"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -79,6 +81,31 @@ func TestLoadDropsTheGrantorsOfVersion15(t *testing.T) {
 		if !strings.Contains(table.String(), "\n"+row+"\n") {
 			t.Errorf("the row %s is missing:\n%s", row, &table)
 		}
+	}
+}
+
+// One statement writes without end. The server must not wait for it.
+func TestLoadStopsBeforeTheDiskIsFull(t *testing.T) {
+	t.Parallel()
+	if os.Geteuid() != 0 {
+		t.Log("not root: no disk of a given size can be made")
+		return
+	}
+	n, disk := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.187"), pgtest.Dir(t)
+	must(t, syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=320m,mode=755"))
+	defer syscall.Unmount(disk, syscall.MNT_DETACH)
+	scratch, err := n.NewScratch(disk+"/loaded", 0)
+	must(t, err)
+	defer scratch.Close()
+	err = scratch.Load(ctxOf(t), pgrepl.Locale{Encoding: "UTF8", Collate: "C", CType: "C"}, strings.NewReader(
+		"CREATE ROLE postgres;\n-- Databases\nCREATE TABLE public.t AS SELECT generate_series(1, 1e9), repeat('x', 1000);\n"))
+	if !errors.Is(err, pgrepl.ErrNoSpace) {
+		t.Errorf("got %v, want ErrNoSpace", err)
+	}
+	var fs syscall.Statfs_t
+	must(t, syscall.Statfs(disk, &fs))
+	if free := int64(fs.Bavail) * fs.Bsize; cluster.Full(free, true) {
+		t.Errorf("only %d MB are free", free>>20)
 	}
 }
 
