@@ -168,7 +168,7 @@ func restartServers(c *urfave.Context, m *member, _ []string) error {
 	}
 	for _, name := range o.view.Managers() {
 		if o.snapshot.Node(name).Online && name != from.Name && !slices.Contains(standbys, name) {
-			return fmt.Errorf("%s does not stream, perhaps because of a setting; mend that before another server stops", name)
+			return fmt.Errorf("%s does not stream, perhaps because of a setting; fix that before another server stops", name)
 		}
 	}
 	for _, name := range slices.DeleteFunc(standbys, func(name string) bool { return !isPending(name) }) {

@@ -351,7 +351,7 @@ func restoreSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
 	h.WarnOfUnsaved(s.Files)
 	inCluster := h.Registry != nil || p.Former != nil
 	if inCluster {
-		fmt.Fprintln(out(c), "The cluster starts anew with its options. It gets a new CA, and has no users and no backups.")
+		fmt.Fprintln(out(c), "The cluster is created again with its options. It gets a new CA, and has no users and no backups.")
 		fmt.Fprintln(out(c), "UNLOGGED tables lose their rows.")
 	}
 	if !c.Bool("yes") {

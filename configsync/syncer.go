@@ -169,7 +169,7 @@ func (s *Syncer) unitProblem(ctx context.Context, units []string) string {
 	defer cancel()
 	for _, unit := range units {
 		if s.HasFailed != nil && s.HasFailed(ctx, unit) {
-			return fmt.Sprintf("%[1]s has failed; see 'journalctl -u %[1]s', mend the cause, and start the unit", unit)
+			return fmt.Sprintf("%[1]s has failed; see 'journalctl -u %[1]s', fix the cause, and start the unit", unit)
 		}
 	}
 	return ""

@@ -113,7 +113,7 @@ func (j *job) checkFolders(ctx context.Context) error {
 		return fmt.Errorf("a restore needs file-sync: %w; start understudy-file-sync on %s", err, j.self())
 	}
 	if report.Broken {
-		return fmt.Errorf("a folder fails on %s; mend it, or restore on another manager: %s", j.self(), report.Problem)
+		return fmt.Errorf("a folder fails on %s; fix it, or restore on another manager: %s", j.self(), report.Problem)
 	}
 	return nil
 }

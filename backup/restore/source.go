@@ -157,7 +157,7 @@ func (p *past) checkArchived(ctx context.Context, lastCommit time.Time) error {
 		return fmt.Errorf("the archive has only the commits up to %[1]s, and a restore has replaced that database since. "+
 			"Any later commits are only in the database that it has kept. To restore without them, use --at %[1]s", until)
 	default:
-		return fmt.Errorf("the archive has only the commits up to %[1]s. Mend the archiving, or go back further with --at %[1]s", until)
+		return fmt.Errorf("the archive has only the commits up to %[1]s. Fix the archiving, or go back further with --at %[1]s", until)
 	}
 }
 

@@ -245,7 +245,7 @@ func (j *judge) address() {
 func (j *judge) backups() {
 	report := j.Node(j.active).Report.Vitals.Backups
 	if report.Problem != "" {
-		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Mend the cause, and run 'understudy backup create'.", "%s", report.Problem).
+		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Fix the cause, and run 'understudy backup create'.", "%s", report.Problem).
 			addCauses(withoutDetails(report.Problem)...)
 	}
 	if report.FilesFailedVerify { // it can last for days, and must not hide that backups fail or recover
