@@ -49,15 +49,17 @@ type finding struct {
 	info    tree.Info
 
 	overSuccessor bool // old came from another node after this node's term
-	overdue       bool // the change was made after the time for late writes
+	overdue       bool // see isOverdue
 }
 
-// changedAt returns when the change was made. A removal leaves no time, so it counts as new.
-func (f finding) changedAt() time.Time {
+// isOverdue reports whether the change came too late to replace the old version. An overdue version
+// needs no protection. It may be only the first half of this write.
+func (f finding) isOverdue(t *terms) bool {
+	changed := f.info.Changed
 	if f.stamp == 0 {
-		return time.Now()
+		changed = time.Now() // a removal leaves no time
 	}
-	return f.info.Changed
+	return t.isOverdue(changed) && !t.isOverdue(time.Unix(0, f.old.Written))
 }
 
 // isLarge reports whether the file is large, or takes the place of a large one. That one may have
@@ -361,7 +363,7 @@ func (s *scan) record() error {
 			}
 			seen[f.name] = true
 			f.overSuccessor = term.ID != "" && f.old.AfterTerm == term.ID
-			f.overdue = !r.IsActive() && s.terms.isOverdue(f.changedAt())
+			f.overdue = !r.IsActive() && f.isOverdue(s.terms)
 			e := f.entry(r, authorOf(f, s.terms.phase(term), down))
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)

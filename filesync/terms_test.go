@@ -174,3 +174,21 @@ func TestANodeThatIsCutOffReplacesNothingAfterItsLateWrites(t *testing.T) {
 	want := map[string]string{"export": "good", "removed": "good", "unsent": "edited in the term", "new": "1"}
 	allHave(t, withConflictCopies(t, want, b, "from cron"), a, b)
 }
+
+// Consul is down and a is fenced, but b still takes its files. A program writes one in two steps.
+func TestANewFileOfAFencedNodeArrivesWhole(t *testing.T) {
+	st, a, b := pair(t)
+	a.sendTo(b)
+	st.fail(true)
+	eventually(t, "both lose Consul", func() bool { return !a.engine.role.get().current && !b.engine.role.get().current })
+	st.activate("b", 2)
+	s, _ := a.engine.folders[0].state()
+	eventually(t, "the time for late writes ends", func() bool { return s.terms.isOverdue(time.Now().Add(-clockTick)) })
+	a.write("export", "half")
+	has(t, "export", "half", b)
+	a.write("export", "half and half")
+	must(t, s.flush(t.Context()))
+	st.fail(false)
+	a.sendTo(b)
+	allHave(t, withConflictCopies(t, map[string]string{"export": "half and half"}, b), a, b)
+}
