@@ -363,7 +363,7 @@ func (s *scan) record() error {
 			}
 			seen[f.name] = true
 			f.overSuccessor = term.ID != "" && f.old.AfterTerm == term.ID
-			f.overdue = !r.IsActive() && f.isOverdue(s.terms)
+			f.overdue = term.ID == s.terms.get().Seen && f.isOverdue(s.terms)
 			e := f.entry(r, authorOf(f, s.terms.phase(term), down))
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)

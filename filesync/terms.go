@@ -20,8 +20,8 @@ type terms struct {
 
 	mu    sync.Mutex
 	state termsState
-	// deadline ends the time for late writes, also if the term cannot close. It is zero during the
-	// first scan, and while the node serves or Consul names it as the active node.
+	// deadline ends the time for late writes of the term Seen, also if it cannot close. It is zero
+	// during the first scan, and while the node serves or Consul names it as the active node.
 	deadline time.Time
 }
 

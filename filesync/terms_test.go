@@ -192,3 +192,23 @@ func TestANewFileOfAFencedNodeArrivesWhole(t *testing.T) {
 	a.sendTo(b)
 	allHave(t, withConflictCopies(t, map[string]string{"export": "half and half"}, b), a, b)
 }
+
+// a serves a whole term while the last scan of its former term is under way.
+func TestTheDeadlineOfATermDoesNotApplyToTheNext(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("doc", "old")
+	a.sendTo(b)
+	s, _ := a.engine.folders[0].state()
+	s.writing.Lock()
+	a.write("slow", "1")
+	st.activate("b", 2)
+	eventually(t, "the time for late writes ends", func() bool { return s.terms.isOverdue(time.Now().Add(-clockTick)) })
+	st.activate("a", 3)
+	a.write("doc", "from the active node")
+	st.activate("b", 4)
+	inSync(t, 4, b)
+	eventually(t, "a follows b", func() bool { return s.applyRole() == "b" })
+	s.writing.Unlock()
+	a.sendTo(b)
+	allHave(t, withConflictCopies(t, map[string]string{"doc": "from the active node", "slow": "1"}, b), a, b)
+}
