@@ -118,11 +118,12 @@ func (t *terms) setDeadline(deadline time.Time) {
 	t.deadline = deadline
 }
 
-// isOverdue reports whether a change of that time came too late to replace a file.
+// isOverdue reports whether a change of that time came too late to replace a file. A ctime
+// follows a step of the clock, so the deadline must also have passed on the monotonic clock.
 func (t *terms) isOverdue(changed time.Time) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return !t.deadline.IsZero() && changed.After(t.deadline)
+	return !t.deadline.IsZero() && changed.After(t.deadline) && time.Now().After(t.deadline)
 }
 
 // closeTermAfterBoot closes a term from before the boot as soon as another node is active. No

@@ -212,3 +212,10 @@ func TestTheDeadlineOfATermDoesNotApplyToTheNext(t *testing.T) {
 	a.sendTo(b)
 	allHave(t, withConflictCopies(t, map[string]string{"doc": "from the active node", "slow": "1"}, b), a, b)
 }
+
+func TestAClockStepDoesNotEndTheTimeForLateWrites(t *testing.T) {
+	terms := terms{deadline: time.Now().Add(time.Minute)}
+	if ctime := time.Now().Add(time.Hour).Round(0); terms.isOverdue(ctime) {
+		t.Error("a write is overdue although the minute has not passed")
+	}
+}
