@@ -2,6 +2,8 @@ package pgrepl
 
 import (
 	"errors"
+	"os"
+	"os/user"
 	"slices"
 	"strings"
 	"syscall"
@@ -19,10 +21,31 @@ func testServer() *Server {
 }
 
 func TestSocketGroup(t *testing.T) {
-	s := Settings{user: &systemUser{}} // the server's group is root
+	s := Settings{cfg: &Config{SocketDir: t.TempDir()}, user: &systemUser{}} // the server's group is root
 	for _, group := range []string{"", "root", "0"} {
 		if !s.isInSocketGroup("root", group) || s.isInSocketGroup("nobody", group) {
 			t.Errorf("the group %q must have root, and not nobody", group)
+		}
+	}
+}
+
+// The package sets the setgid bit on our socket's folder, so 0770 alone keeps no daemon out.
+func TestSocketInheritsGroupOfFolder(t *testing.T) {
+	me, err := user.Current()
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := Settings{cfg: &Config{SocketDir: t.TempDir()}, user: &systemUser{}}
+	s.user.GID = 54321 // a group without members
+	for _, setgid := range []os.FileMode{0, os.ModeSetgid} {
+		if err := errors.Join(os.Chown(s.cfg.SocketDir, -1, os.Getgid()), os.Chmod(s.cfg.SocketDir, 0o775|setgid)); err != nil {
+			t.Fatal(err)
+		}
+		if got := s.isInSocketGroup(me.Username, ""); got != (setgid != 0) {
+			t.Errorf("in a folder with the mode %v: got %v", 0o775|setgid, got)
+		}
+		if s.isInSocketGroup(me.Username, "54321") {
+			t.Error("unix_socket_group must win over the folder's group")
 		}
 	}
 }

@@ -3,10 +3,12 @@ package pgrepl
 import (
 	"context"
 	"fmt"
+	"os"
 	"os/user"
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 )
 
 // daemonUser is the system user of check-runner and most other daemons.
@@ -43,10 +45,14 @@ func (s *Settings) nextValue(ctx context.Context, name string) string {
 }
 
 // isInSocketGroup reports whether a user belongs to group, a value of unix_socket_group. That is a
-// name, a number, or "" for the group of the server's user.
+// name, a number, or "" for the group that a new file in our socket's folder gets.
 func (s *Settings) isInSocketGroup(name, group string) bool {
 	if group == "" {
-		group = strconv.Itoa(s.user.GID)
+		gid := s.user.GID
+		if dir, err := os.Stat(s.cfg.SocketDir); err == nil && dir.Mode()&os.ModeSetgid != 0 { // as the package creates it
+			gid = int(dir.Sys().(*syscall.Stat_t).Gid)
+		}
+		group = strconv.Itoa(gid)
 	} else if g, err := user.LookupGroup(group); err == nil {
 		group = g.Gid
 	}
