@@ -17,8 +17,8 @@ func (c *Config) limitsFile() string { return filepath.Join(c.confDir(), "unders
 
 // RaiseLimits raises max_connections and the four other settings that must be at least as high on a
 // standby as on its primary. It reads the primary's values from pg_control. It also raises
-// max_replication_slots to the slots on disk, or the server would not start. Call it before each
-// start.
+// max_replication_slots if more slots are on disk, or the server would not start. Call it before
+// each start.
 func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 	defer wrap(&err, "raise the limits that are too low")
 	control, err := s.data.ControlData(ctx)
@@ -40,12 +40,8 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 		if err != nil || len(low) == 0 {
 			return err
 		}
-		// After ALTER SYSTEM RESET, a line in our file would hide the much higher default.
-		if file == s.cfg.limitsFile() && s.isAltered(slotsLimit) {
-			delete(low, slotsLimit)
-		}
-		if len(low) == 0 {
-			continue
+		if low[slotsLimit] > 0 {
+			low[slotsLimit] += spareSlots
 		}
 		lines := ""
 		for _, name := range slices.Sorted(maps.Keys(low)) {
@@ -71,16 +67,15 @@ func isNewer(file, other string) bool {
 
 const slotsLimit = "max_replication_slots"
 
+// spareSlots is how many slots a raised slotsLimit leaves free. The raised value hides our default,
+// also after the operator has removed the low one.
+const spareSlots = 64
+
 // countSlots returns the number of replication slots on disk, or zero if it cannot read them.
 func (d *DataDir) countSlots() int {
 	var slots []os.DirEntry
 	_ = d.user.Do(func() (err error) { slots, err = os.ReadDir(filepath.Join(d.cfg.DataDir, "pg_replslot")); return err })
 	return len(slots)
-}
-
-// isAltered reports whether ALTER SYSTEM has set name.
-func (s *Settings) isAltered(name string) bool {
-	return slices.ContainsFunc(s.readConf(s.data.autoConf(), 0), func(l confLine) bool { return l.name == name })
 }
 
 // missingLimits returns those of the needed limits that the files set too low.

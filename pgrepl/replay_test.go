@@ -58,14 +58,15 @@ func TestLimitIsRaisedToSlotsOnDisk(t *testing.T) {
 	t.Parallel()
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.11")
 	a.sql(t, "select pg_create_physical_replication_slot('feed' || i) from generate_series(1, 3) i")
-	slots := a.query(t, "select count(*)::text from pg_replication_slots")
-	for _, c := range []struct{ change, want string }{{"set max_replication_slots = 2", slots}, {"reset max_replication_slots", "64"}} {
-		a.sql(t, "alter system "+c.change)
+	file := filepath.Join(filepath.Dir(a.ConfigFile), "conf.d", "zz.conf")
+	// The raised value outlives the operator's, so it must leave slots free.
+	for _, text := range []string{"max_replication_slots = 2\n", ""} {
+		must(t, os.WriteFile(file, []byte(text), 0o644))
 		a.Stop(t)
 		must(t, a.Replication.PrepareStart(ctxOf(t)))
 		a.boot(t)
-		if got := a.query(t, "show max_replication_slots"); got != c.want {
-			t.Errorf("after %q, the limit is %s, want %s", c.change, got, c.want)
+		if got := a.query(t, "select (current_setting('max_replication_slots')::int - count(*))::text from pg_replication_slots"); got != "64" {
+			t.Errorf("with %q, %s slots are free, want 64", text, got)
 		}
 	}
 }
