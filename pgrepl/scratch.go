@@ -125,7 +125,7 @@ func (s *Scratch) WatchSpace(ctx context.Context, work func(context.Context) err
 		cancel(wait.Until(ctx, spaceInterval, func() (bool, error) {
 			if free, err := freeSpace(parent); err == nil && free < headroom {
 				return true, fmt.Errorf("%w: stopped because less than %s were left at %s. "+
-					"Make room there for a whole copy of the database, and try again", ErrNoSpace, megabytes(headroom), parent)
+					"Make room there for a whole copy of the database and its WAL, and try again", ErrNoSpace, megabytes(headroom), parent)
 			}
 			return false, nil
 		}))
