@@ -10,7 +10,7 @@ import (
 
 // After a power failure, an operator's shell in the data directory may reuse the server's PID.
 func TestReusedPIDIsNotThePostmaster(t *testing.T) {
-	s := assemble(Config{DataDir: t.TempDir()}, nil)
+	s := assemble(Config{DataDir: t.TempDir()}, &systemUser{})
 	shell := exec.CommandContext(t.Context(), "sleep", "600")
 	shell.Dir = s.DataDir
 	if err := shell.Start(); err != nil {
