@@ -164,9 +164,9 @@ func (g *testCluster) removeWithRotation(t *testing.T, runner, by string, lost c
 	g.checkRejectsOldKeys(t, by, keys)
 	g.checkRejectsOldKeys(t, by, lost)
 
-	// The lost host cannot learn of its removal any more. It must not conclude that it is cut off.
-	eventually(t, lost.name+" stays undecided", func() error {
-		if v := h.Verdict(); v.Verdict != cluster.Undecided || v.At.Before(due) {
+	// The lost host cannot learn of its removal any more. It must not serve as a minority.
+	eventually(t, lost.name+" stays isolated", func() error {
+		if v := h.Verdict(); v.Verdict != cluster.Isolated || v.At.Before(due) {
 			return fmt.Errorf("%+v", v)
 		}
 		return nil
