@@ -62,11 +62,12 @@ var required = []setting{
 	// still waiting for standbys become visible. It must exit and boot as a standby.
 	{"restart_after_crash", "off"},
 	{"ssl", "on"},
+	{"ssl_crl_file", ""}, {"ssl_crl_dir", ""}, // with any list, PostgreSQL demands one of our CA
 	{"update_process_title", "on"}, // the only view of a server that starts; see stall.go
 }
 
 // reserved are the settings that come from Config or change at run time.
-var reserved = []string{"port", "unix_socket_directories", "ssl_ca_file", "ssl_cert_file", "ssl_key_file", "ssl_crl_file",
+var reserved = []string{"port", "unix_socket_directories", "ssl_ca_file", "ssl_cert_file", "ssl_key_file",
 	"hba_file", "ident_file", "data_directory", "config_file",
 	"primary_conninfo", "primary_slot_name", "synchronous_standby_names", "promote_trigger_file"}
 

@@ -50,6 +50,19 @@ func TestSettingsThatLoseDataHaveNoEffect(t *testing.T) {
 	}
 }
 
+// With any revocation list, PostgreSQL demands one of our CA too, and would refuse every standby.
+func TestRevocationListOfAFormerCAHasNoEffect(t *testing.T) {
+	t.Parallel()
+	ca := pgtest.NewCA(t)
+	a := bareNode(t, ca, "node-a", "127.10.2.11")
+	dir := filepath.Dir(a.ConfigFile)
+	must(t, os.WriteFile(dir+"/root.crl", pgtest.NewCA(t).CRL(t), 0o644))
+	a.surround(t, fmt.Sprintf("ssl_crl_file = '%s/root.crl'\nssl_crl_dir = '%[1]s'\n", dir), "")
+	activate(t, a)
+	must(t, a.Replication.EnsureSlots(ctxOf(t), "1", []string{"node-b"}))
+	newStandby(t, ca, "node-b", "127.10.2.12", a)
+}
+
 func TestPreflightNamesLinesThatOverrideOurSettings(t *testing.T) {
 	t.Parallel()
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")

@@ -33,6 +33,17 @@ func (ca *CA) PEM() []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.cert.Raw})
 }
 
+// CRL returns a revocation list that revokes nothing.
+func (ca *CA) CRL(t testing.TB) []byte {
+	t.Helper()
+	list := &x509.RevocationList{Number: big.NewInt(1), ThisUpdate: ca.cert.NotBefore, NextUpdate: ca.cert.NotAfter}
+	der, err := x509.CreateRevocationList(rand.Reader, list, ca.cert, ca.key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der})
+}
+
 // Issue returns a key and its certificate as one PEM text. The subject is the name, below
 // organizational units if some are given: "postgres" makes the certificate of a server.
 func (ca *CA) Issue(t testing.TB, name, address string, units ...string) []byte {
