@@ -129,10 +129,14 @@ func (s *sessions) sql(ctx context.Context, statement string, args ...any) error
 	})
 }
 
-// row reads one row on an admin session.
+// row reads one row on an admin session. If a standby cancels the query to replay, it asks again.
 func (s *sessions) row(ctx context.Context, query string, args []any, into ...any) error {
 	return s.pool.with(ctx, func(c *pgx.Conn) error {
-		return c.QueryRow(ctx, query, args...).Scan(into...)
+		for {
+			if err := c.QueryRow(ctx, query, args...).Scan(into...); !hasState(err, conflictWithRecovery) {
+				return err
+			}
+		}
 	})
 }
 

@@ -29,3 +29,8 @@ func Show(ctx context.Context, s *Server, name string) (value string, err error)
 	err = s.sessions.row(ctx, "select current_setting($1)", []any{name}, &value)
 	return value, err
 }
+
+// Row reads one value in a session of ours.
+func Row(ctx context.Context, s *Server, query string, into any) error {
+	return s.sessions.row(ctx, query, nil, into)
+}

@@ -87,9 +87,15 @@ func (p *pool) with(ctx context.Context, f func(*pgx.Conn) error) error {
 
 // hasLostRole reports whether a session is no superuser. The script of pg_dumpall --clean drops our
 // role and creates it again, and only new sessions get the new one.
-func hasLostRole(err error) bool {
-	var refused *pgconn.PgError
-	return errors.As(err, &refused) && refused.Code == insufficientPrivilege
-}
+func hasLostRole(err error) bool { return hasState(err, insufficientPrivilege) }
 
-const insufficientPrivilege = "42501" // SQLSTATE
+// SQLSTATE codes.
+const (
+	conflictWithRecovery  = "40001"
+	insufficientPrivilege = "42501"
+)
+
+func hasState(err error, code string) bool {
+	var refused *pgconn.PgError
+	return errors.As(err, &refused) && refused.Code == code
+}

@@ -36,3 +36,21 @@ func TestOurSessionsDoNotCompileQueries(t *testing.T) {
 		t.Errorf("jit is %q (%v), want off", got, err)
 	}
 }
+
+// A promotion polls the standby while it replays. A conflict with recovery must not abort it.
+func TestOurQueriesSurviveAConflictWithRecovery(t *testing.T) {
+	t.Parallel()
+	a, b := newPair(t, "127.62.17.4", "127.62.17.5")
+	b.sql(t, "alter system set max_standby_streaming_delay = 0")
+	b.sql(t, "select pg_reload_conf()")
+	a.sql(t, "create table notes as select 1 n")
+	waitFor(t, "b has the table", func() bool { return b.query(t, "select (to_regclass('notes') is not null)::text") == "true" })
+	ctx, done := ctxOf(t), make(chan error, 1)
+	go func() { done <- pgrepl.Row(ctx, b.Server, "select count(pg_sleep(600)) from public.notes", new(int)) }()
+	waitFor(t, "the query runs", func() bool {
+		return b.query(t, "select count(*)::text from pg_stat_activity where wait_event = 'PgSleep'") == "1"
+	})
+	a.sql(t, "delete from notes")
+	a.sql(t, "vacuum (truncate false) notes")
+	must(t, <-done)
+}
