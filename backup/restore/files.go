@@ -270,3 +270,5 @@ func (in installer) owner(o *cluster.FileOwner) (uid, gid int) {
 	}
 	return ids[0], ids[1]
 }
+
+func relative(p cluster.FilePath) string { return strings.TrimPrefix(string(p), "/") }

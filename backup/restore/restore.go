@@ -8,6 +8,7 @@
 //	progress.go  runs the steps, and saves which are done
 //	cluster.go   the steps in a cluster; switch.go has those that replace its data
 //	source.go    reads the repository; snapshot.go reads and writes a snapshot
+//	fetch.go     copies files into the stage, from backups, versions and folders
 //	config.go    finds the revisions of the paths under config:
 //	files.go     stages and installs files; room.go checks that they fit
 //	units.go     stops the application, and reloads its configuration

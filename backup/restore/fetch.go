@@ -1,0 +1,138 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/backup"
+	"github.com/understudy-ha/understudy/backup/restic"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage) error {
+	files, err := p.fetchFromRevisions(files, to)
+	if err != nil {
+		return err
+	}
+	if err := to.noteVersions(files); err != nil {
+		return err
+	}
+	var view cluster.View
+	var refused error // a version may be pruned by now; fetch the others before they are too
+	byBackup := map[cluster.FilePath][]cluster.FileVersion{}
+	for _, f := range files {
+		switch {
+		case f.Node != "" && f.Mode.IsRegular():
+			if view.Info == nil {
+				view, _ = p.view(ctx) // ReadVersion fails without
+			}
+			err = to.put(f, func() (io.ReadCloser, error) { return p.Peers.ReadVersion(ctx, view.Nodes[f.Node], f) })
+		case f.Node != "", f.ID == "": // the version of a link has its target
+			err = to.put(f, func() (io.ReadCloser, error) { return openLive(p.Layout.Root, f) })
+		default:
+			byBackup[f.ID] = append(byBackup[f.ID], f)
+		}
+		if errors.As(err, new(*api.Error)) {
+			refused, err = cmp.Or(refused, err), nil
+		} else if err != nil {
+			return err
+		}
+	}
+	if refused != nil {
+		return refused
+	}
+	var damaged damagedError
+	for id, files := range byBackup {
+		lost, err := p.fetchFromBackup(ctx, string(id), files, to)
+		if err != nil {
+			return err
+		}
+		damaged = append(damaged, lost...)
+	}
+	if len(damaged) > 0 {
+		return damaged
+	}
+	return nil
+}
+
+// fetchFromBackup stages the files, except the damaged ones. Without SkipDamaged it stops at the
+// first of those, because the search for all can take hours.
+func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.FileVersion, to stage) (damaged []cluster.FilePath, err error) {
+	progress := fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8])
+	p.Show.Tick(progress)
+	all := p.listed[cluster.FilePath(id)]
+	// The whole backup may fail for something that is not needed, such as a device.
+	if len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil && p.unpack(ctx, id, nil, files, to) == nil {
+		return nil, nil
+	}
+	// restic compares every file with every name. So it gets few names at a time, or none.
+	const maxNames = 500
+	var paths []cluster.FilePath
+	byPath := map[cluster.FilePath]cluster.FileVersion{}
+	for _, f := range to.lacks(files) {
+		paths, byPath[f.Path] = append(paths, f.Path), f
+	}
+	queue := slices.Collect(slices.Chunk(paths, maxNames))
+	for len(queue) > 0 && (p.SkipDamaged || len(damaged) == 0) {
+		p.Show.Tick(progress)
+		names := queue[0]
+		queue = queue[1:]
+		var batch []cluster.FileVersion
+		for _, name := range names {
+			batch = append(batch, byPath[name])
+		}
+		var lost *restic.DamagedError
+		if err := p.unpack(ctx, id, names, batch, to); errors.As(err, &lost) {
+			damaged, queue = append(damaged, lost.Paths...), slices.Concat(lost.Retry, queue)
+			progress = fmt.Sprintf("searching backup %s for damaged files; %d found so far", id[:8], len(damaged))
+		} else if err != nil {
+			return nil, err
+		}
+	}
+	return damaged, nil
+}
+
+// unpack restores paths of a backup, or all of it, and stages the files. It takes nothing from a
+// run of restic that fails, because a damaged file can have its full size.
+func (p *past) unpack(ctx context.Context, id string, paths []cluster.FilePath, files []cluster.FileVersion, to stage) error {
+	dir := filepath.Join(string(to), "backup")
+	defer os.RemoveAll(dir)
+	if err := os.RemoveAll(dir); err != nil {
+		return err
+	}
+	if err := p.repo.Files.Restore(ctx, id, dir, paths); err != nil {
+		return err
+	}
+	// restic preallocates. After a power cut, a file in the stage could have its size but no data.
+	if err := syncDisk(string(to)); err != nil {
+		return err
+	}
+	for _, f := range files {
+		if err := to.take(f, filepath.Join(dir, string(f.Path))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// openLive opens a file below a host's root, without following links.
+func openLive(dir string, f cluster.FileVersion) (io.ReadCloser, error) {
+	if !f.Mode.IsRegular() {
+		return io.NopCloser(strings.NewReader(string(f.Target))), nil
+	}
+	root, err := tree.Open(dir)
+	if err != nil {
+		return nil, err
+	}
+	defer root.Close()
+	return root.Read(relative(f.Path))
+}
