@@ -1,0 +1,116 @@
+package handlerrunner
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/internal/wait"
+)
+
+// check refuses a hand-over that cannot succeed. It needs a running PostgreSQL.
+func (h *handOver) check(ctx context.Context, r request) error {
+	if valid, _ := h.lease.valid(time.Now()); !valid || h.lease.held() == nil || h.state.get().State != cluster.Active {
+		return fmt.Errorf("%s is not the active node", h.Node)
+	}
+	if r.claim != nil && h.view.get().Paused() { // the pause began after the claim was sent
+		return errors.New("the cluster is paused: the heal waits for 'understudy cluster resume'")
+	}
+	if r.claim != nil {
+		return nil // the target keeps its own database, so it need not stream from here
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	// The cached view and observation may miss an option or a standby that has just come.
+	view, err := h.Store.View(ctx)
+	for err != nil && wait.Sleep(ctx, consulRetry) == nil {
+		view, err = h.Store.View(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
+	}
+	db, err := h.Postgres.Observe(ctx)
+	if err != nil {
+		return fmt.Errorf("observe PostgreSQL on %s: %w", h.Node, err)
+	}
+	if isChosen := r.manual && r.target != ""; view.Paused() && !isChosen {
+		return errors.New("the cluster is paused: choose the next active node with 'understudy cluster set-active', or run 'understudy cluster resume' first")
+	}
+	if r.target != "" {
+		_, err := h.checkTarget(ctx, view, db, r.target)
+		return err
+	}
+	return h.checkAnyTarget(ctx, view, db)
+}
+
+// checkAnyTarget returns nil if some standby can take over. It asks all at once, because a silent
+// one would use up the time of the others.
+func (h *handOver) checkAnyTarget(ctx context.Context, view cluster.View, db cluster.Database) error {
+	ctx, found := context.WithCancel(ctx)
+	defer found()
+	others := h.otherManagers(view)
+	refused := make([]error, len(others))
+	var asking sync.WaitGroup
+	for i, other := range others {
+		asking.Go(func() {
+			if _, refused[i] = h.checkTarget(ctx, view, db, other); refused[i] == nil {
+				found()
+			}
+		})
+	}
+	if asking.Wait(); slices.Contains(refused, nil) {
+		return nil
+	}
+	return errors.Join(fmt.Errorf("no standby of %s can take over", h.Node), errors.Join(refused...))
+}
+
+// checkTarget returns the report of a node that can take over, or why it cannot.
+func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluster.Database, target string) (r cluster.Report, err error) {
+	node, member := view.Nodes[target]
+	switch {
+	case !member:
+		return r, fmt.Errorf("%s is not a member of the cluster", target)
+	case target == h.Node:
+		return r, fmt.Errorf("%s is already the active node", target)
+	case node.Kind != cluster.Manager:
+		return r, fmt.Errorf("%s is a %s and cannot be active", target, node.Kind)
+	case view.Options(target).Bool("no_failover"):
+		return r, fmt.Errorf("%s has no_failover set; clear it with 'understudy cluster nodes update %s --options no_failover=false'", target, target)
+	}
+	r, err = h.Peers.Report(ctx, node)
+	if err != nil {
+		return r, fmt.Errorf("%s is offline: %w", target, err)
+	}
+	if r.State != cluster.Standby || !r.Streaming {
+		return r, fmt.Errorf("%s is %s and does not stream from %s; wait until it is a standby again", target, r.State, h.Node)
+	}
+	if r.NotReady != "" {
+		return r, fmt.Errorf("%s cannot be active: %s", target, r.NotReady)
+	}
+	if problem := h.worseThanHere(r); problem != "" {
+		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
+	}
+	replaysInTime := r.LagBytes == nil || *r.LagBytes <= election.MaxUnreplayed
+	for _, s := range db.Standbys {
+		if s.Name == target && replaysInTime && s.Flushed+caughtUpLag >= db.Position.LSN {
+			return r, nil
+		}
+	}
+	return r, fmt.Errorf("%s is too far behind %s to take over; see LAG in 'understudy cluster nodes list'", target, h.Node)
+}
+
+// worseThanHere names a part of the application that works on this node and not on the reporting
+// one, or returns "". Units in maintenance count too, because clients use them.
+func (h *handOver) worseThanHere(r cluster.Report) string {
+	for _, u := range r.Services {
+		if !u.Leader && u.Running == cluster.No && h.units.wasRunning(u.Name) == cluster.Yes {
+			return fmt.Sprintf("its unit %s does not run", u.Name)
+		}
+	}
+	return r.Checks.Without(h.Services().Checks.NotPassing()).Problem()
+}
