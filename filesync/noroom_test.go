@@ -47,6 +47,27 @@ func TestALargeFileNeedsNoRoomForItsVersion(t *testing.T) {
 	}
 }
 
+// The result can only arrive after the parts are gone, so their versions are the only copy.
+func TestPartsNeedVersionsIfTheResultReplacesTheirDirectory(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	_, a, b := pair(t)
+	b.limitVersions(t)
+	part := strings.Repeat("x", largeFile)
+	a.write("up/part", part)
+	a.sendTo(b)
+	a.write("tmp.ignored", part+"end")
+	must(t, os.RemoveAll(a.path("up")))
+	must(t, os.Rename(a.path("tmp.ignored"), a.path("up")))
+	b.fails("no space left")
+	if b.read("up/part") != part {
+		t.Fatal("b has removed the part without a version")
+	}
+	must(t, os.Remove(b.path("up/part"))) // as the guide advises
+	allHave(t, a.contents(), b)
+}
+
 // The node may have served a minority whose database is kept, and refers to the file.
 func TestAFormerActiveNodeNeedsRoomForEveryVersion(t *testing.T) {
 	if !isRoot(t) {

@@ -151,7 +151,7 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 	case ok:
 		step = take(Follow, mine, o)
 		step.Obsolete = o.peer == active && mine.final() && o.includes(mine) && r.incoming[mine.identity()] == "" &&
-			(o.State == Present || !active.mayOvertake())
+			(o.State == Present || !active.mayOvertake() && !hasFileAsAncestor(active, name))
 		if mine.final() && o.Since != 0 {
 			step.ReplacedAt = max(o.Since, mine.Since) // the peer's clock may be behind
 		}
@@ -265,6 +265,17 @@ func (r *Replica) missingAncestor(e *Entry) (missing string) {
 func hasRemovedAncestor(p *Peer, name string) bool {
 	for dir := parent(name); dir != "."; dir = parent(dir) {
 		if e := p.get(dir); e.final() && !e.IsDir() {
+			return true
+		}
+	}
+	return false
+}
+
+// hasFileAsAncestor reports whether the peer has a file in the place of a directory above name.
+// That file may hold the data of name, but arrives only when the directory is empty.
+func hasFileAsAncestor(p *Peer, name string) bool {
+	for dir := parent(name); dir != "."; dir = parent(dir) {
+		if e := p.get(dir); e.State == Present && e.Kind == File {
 			return true
 		}
 	}

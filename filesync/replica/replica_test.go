@@ -134,6 +134,30 @@ func TestWhichFilesAreObsolete(t *testing.T) {
 	}
 }
 
+// A file that takes the place of a directory arrives after the removals, and may hold their data.
+func TestWhichFilesOfAReplacedDirectoryAreObsolete(t *testing.T) {
+	for kind, want := range map[Kind]bool{File: false, Symlink: true, Dir: true} {
+		r := activeWithPeer(&Entry{Name: "x"})
+		r.SetActive("b")
+		for _, name := range []string{"up", "up/sub"} {
+			dir := named(name, fileAt(1, ""))
+			dir.Kind = Dir
+			r.Put(dir, time.Time{})
+		}
+		r.Put(named("up/sub/x", fileAt(1, "part")), time.Time{})
+		theirs := named("up", fileAt(2, ""))
+		theirs.Kind = kind
+		r.Peer("b").Receive(theirs, time.Time{})
+		r.Peer("b").Receive(&Entry{Name: "up/sub/x", State: Deleted, Version: theirs.Version}, time.Time{})
+		if step := r.Decide("up"); step.New != nil {
+			r.Put(step.New, time.Time{})
+		}
+		if step := r.Decide("up/sub/x"); step.New == nil || step.Obsolete != want {
+			t.Errorf("kind %d: the step is %+v", kind, step)
+		}
+	}
+}
+
 func TestWhenAFileWasReplaced(t *testing.T) {
 	for name, c := range map[string]struct {
 		active             string
