@@ -74,10 +74,17 @@ func (s CARotation) Run(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	if err := s.end(ctx, ca, next); err != nil || !s.Fresh || !ca.Begun {
+	if err := s.end(ctx, ca, next); err != nil {
 		return err
 	}
-	s.Say("The interrupted rotation is complete. A removed node may know its key, so another one follows.")
+	switch {
+	case s.Fresh && ca.Begun:
+		s.Say("The interrupted rotation is complete. A removed node may know its key, so another one follows.")
+	case ca.Unsure:
+		s.Say("The interrupted rotation has ended. This node cannot tell which CA was the new one, so another one follows.")
+	default:
+		return nil
+	}
 	return s.Run(ctx)
 }
 

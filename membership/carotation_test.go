@@ -250,6 +250,20 @@ func TestCARotationWithNewcomer(t *testing.T) {
 	}
 }
 
+// A manager that joins after an interruption may have both CAs, and the key of the old one only.
+func TestCARotationRepeatedOnNewcomer(t *testing.T) {
+	m := newMembers(t)
+	was := m.ca()
+	m.failAt = 6 // only n1 trusts both
+	if err := m.run("n1"); !errors.Is(err, errBroken) {
+		t.Fatal(err)
+	}
+	m.admit("n3", cluster.Manager)
+	m.each = func() { m.mustTrustEachOther("repeated") }
+	must(t, m.run("n3"))
+	m.ended("repeated", was)
+}
+
 // racing runs another rotation just before its first write.
 type racing struct {
 	*members
