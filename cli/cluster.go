@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"strings"
-	"syscall"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -345,7 +344,7 @@ func withVotersHint(err error, v cluster.VerdictReport) error {
 
 // withAddressHint adds a likely cause to an error of Consul, if this host lacks the node's address.
 func withAddressHint(err error, self cluster.Node) error {
-	if !errors.Is(tryAddress(self.Address), syscall.EADDRNOTAVAIL) {
+	if !node.LacksAddress(self.Address) {
 		return err
 	}
 	return fmt.Errorf("%w\nThis host lacks %s, the address of %s; check 'ip address'. Is it a clone of %[3]s? "+

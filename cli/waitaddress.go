@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"fmt"
-	"net"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -30,19 +29,11 @@ func waitForAddressCommand() *urfave.Command {
 			}
 			ctx, cancel := context.WithTimeout(c.Context, addressTimeout)
 			defer cancel()
-			if err := wait.Retry(ctx, 50*time.Millisecond, func() error { return tryAddress(record.Node.Address) }); err != nil {
+			check := func() error { return node.CheckAddress(record.Node.Address) }
+			if err := wait.Retry(ctx, 50*time.Millisecond, check); err != nil {
 				return fmt.Errorf("this host lacks the node's address: %w; check its network with 'ip address'", err)
 			}
 			return nil
 		},
 	}
-}
-
-// tryAddress fails unless a server can listen on the IP address.
-func tryAddress(ip string) error {
-	l, err := net.Listen("tcp", net.JoinHostPort(ip, "0"))
-	if err != nil {
-		return err
-	}
-	return l.Close()
 }

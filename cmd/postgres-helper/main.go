@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"os"
+	"sync"
 	"time"
 
 	"github.com/understudy-ha/understudy/backup/pgbackrest"
@@ -52,5 +53,14 @@ func run(ctx context.Context, host *node.Host) error {
 		BackupSession: func(ctx context.Context, line string, conn *os.File) error {
 			return pgbackrest.Serve(ctx, user, local, line, conn)
 		}}
+	guard := addressGuard{
+		lacksAddress: func() bool { return node.LacksAddress(host.Record.Node.Address) },
+		observe:      pg.Monitor.Observe, detach: pg.Replication.Detach, log: host.Log,
+	}
+	ctx, stop := context.WithCancel(ctx)
+	var guarding sync.WaitGroup
+	defer guarding.Wait()
+	defer stop()
+	guarding.Go(func() { guard.run(ctx) })
 	return s.Serve(ctx, l)
 }
