@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // pushTimeout limits the copy of one segment.
@@ -98,7 +99,7 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 	if err != nil {
 		return err
 	}
-	from, err := a.resume(ctx, repo, branch, flushed)
+	from, err := a.resume(ctx, epoch, repo, branch, flushed)
 	if err != nil {
 		return err
 	}
@@ -147,7 +148,7 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 
 // resume returns the LSN up to which the archive has the WAL of this branch. It fails if the
 // archive is ahead of the database: only complete segments are archived, so that WAL is not ours.
-func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.Branch, flushed wal.LSN) (wal.LSN, error) {
+func (a *archiver) resume(ctx context.Context, epoch cluster.Epoch, repo *Repository, branch backups.Branch, flushed wal.LSN) (wal.LSN, error) {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	if a.size == 0 {
@@ -157,8 +158,11 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 		}
 		a.size = control.SegmentSize
 	}
-	seen := a.seen.Load()
-	end := seen.state.Archive.End
+	state, err := registry.RetryRead(ctx, a.reg.Backups.Get) // a.seen may be older than the last publish
+	if err != nil {
+		return 0, err
+	}
+	end := state.Archive.End
 	if from, known := branch.Shared(end); known {
 		return from, backups.CheckArchiveEnd(from, flushed)
 	}
@@ -180,7 +184,7 @@ func (a *archiver) resume(ctx context.Context, repo *Repository, branch backups.
 	if err := backups.CheckArchiveEnd(end.LSN, flushed); err != nil {
 		return 0, err
 	}
-	return end.LSN, a.publish(ctx, seen.view.Leader.Epoch, func(archive *backups.Archive) { archive.End = end })
+	return end.LSN, a.publish(ctx, epoch, func(archive *backups.Archive) { archive.End = end })
 }
 
 // publish changes the state of the archive in Consul, unless a later active node has done so.

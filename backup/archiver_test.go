@@ -112,6 +112,23 @@ func TestEmptyRepositoryGetsHistory(t *testing.T) {
 	must(t, err)
 }
 
+// The runner's last round has read Consul before the archiver moved the end of the archive.
+func TestGapIsRecordedOnce(t *testing.T) {
+	t.Parallel()
+	n, ctx, events := newActiveNode(t, "127.71.4.184"), t.Context(), 0
+	n.journal = func(string, cluster.Epoch, string, any) { events++ }
+	must(t, n.step(ctx))
+	lost := backups.Branch{Timeline: 2}.SegmentAt(n.pg.Monitor.Observe(ctx).Position.LSN, n.size)
+	n.fillSegment(t)
+	n.fillSegment(t)
+	must(t, os.Remove(n.pg.Backups.WALFile(lost.Name())))
+	n.update(t, func(*backups.State) {})
+	must(t, errors.Join(n.step(ctx), n.step(ctx)))
+	if events != 1 {
+		t.Errorf("got %d events for one gap", events)
+	}
+}
+
 func TestBackupFailsWithoutHistory(t *testing.T) {
 	t.Parallel()
 	n := newActiveNode(t, "127.71.4.2")
