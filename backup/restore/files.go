@@ -139,6 +139,49 @@ func syncDisk(dir string) error {
 	return unix.Syncfs(int(f.Fd()))
 }
 
+// checkReplaceable returns an error if a directory must take the place of a file, or the reverse,
+// and install would not clear that place.
+func (h *Host) checkReplaceable(files []cluster.FileVersion) error {
+	roots, err := backup.RootsOf(h.Host)
+	if err != nil {
+		return err
+	}
+	root, err := tree.Open(h.Layout.Root)
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	for _, f := range files {
+		if info, err := root.Stat(relative(f.Path)); err == nil && info.Mode.IsDir() != f.Mode.IsDir() {
+			if err := checkRemovable(root, roots, f.Path); err != nil {
+				return fmt.Errorf("cannot restore %q: %w", f.Path, err)
+			}
+		}
+	}
+	return nil
+}
+
+// checkRemovable returns an error if a name, or one below it, is of a kind that no restore removes.
+func checkRemovable(root *tree.Dir, roots backup.Roots, name cluster.FilePath) error {
+	info, err := root.Stat(relative(name))
+	if err == nil && (info.IsSpecial() || !roots.Covers(name, info.Mode.IsDir())) {
+		return fmt.Errorf("%q is in the way, and a restore removes no ignored file, socket, FIFO or device; move or delete it", name)
+	}
+	var below []string
+	if err == nil && info.Mode.IsDir() {
+		below, err = root.List(relative(name))
+	}
+	if tree.IsMissing(err) { // the application may still run
+		return nil
+	}
+	for _, base := range below {
+		if err := checkRemovable(root, roots, name+"/"+cluster.FilePath(base)); err != nil {
+			return err
+		}
+	}
+	return err
+}
+
 // installer changes the files below a directory. It never follows a link, because the
 // application's user controls the folders.
 type installer struct {

@@ -4,8 +4,11 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"os"
+	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -84,6 +87,37 @@ func TestFullDiskShowsBeforeTheOutage(t *testing.T) {
 			if c.fits && err != nil || !c.fits && (j.HasStopped() || !errors.Is(err, syscall.ENOSPC)) {
 				t.Errorf("got %v after the steps %q", err, j.Done)
 			}
+		})
+	}
+}
+
+// A restore removes no ignored file, socket or FIFO, so it cannot replace their directory.
+func TestBlockedNameShowsBeforeTheOutage(t *testing.T) {
+	for name, c := range map[string]struct {
+		file, blocker string
+		mode          uint32
+	}{
+		"a directory with a file": {"wanted/sub/file", "", syscall.S_IFREG},
+		"with an ignored file":    {"wanted/sub/a.log", "/data/wanted/sub/a.log", syscall.S_IFREG},
+		"with a FIFO":             {"wanted/pipe", "/data/wanted/pipe", syscall.S_IFIFO},
+		"a FIFO has the name":     {"wanted", "", syscall.S_IFIFO},
+		"in another directory":    {"other/a.log", "", syscall.S_IFREG},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newFilesJob(t, 0)
+			j.Config.Files[0].Ignore = []string{"*.log"}
+			file := j.Layout.Root + "/data/" + c.file
+			must(t, errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), syscall.Mknod(file, c.mode|0o644, 0)))
+			steps := append(j.prepare(), step{stepStop, j.stopUnits}, step{stepFiles, j.replaceFiles})
+			_, err := j.run(t.Context(), steps)
+			if c.blocker != "" {
+				if j.HasStopped() || !strings.Contains(fmt.Sprint(err), c.blocker) {
+					t.Fatalf("got %v after the steps %q", err, j.Done)
+				}
+				must(t, os.Remove(file))
+				_, err = j.run(t.Context(), steps)
+			}
+			must(t, err)
 		})
 	}
 }

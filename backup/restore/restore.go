@@ -189,6 +189,9 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if changes, err = j.fetch(ctx, from, changes); err != nil {
 		return err
 	}
+	if err := j.checkReplaceable(changes.Write); err != nil {
+		return err
+	}
 	if err := checkRoom(j.Layout.Root, changes, j.stage()); err != nil {
 		return err
 	}
