@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 )
 
 func setActiveCommand() *urfave.Command {
@@ -56,6 +57,9 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		if err := m.waitForApplication(ctx, p, view.Nodes[target]); err != nil {
 			return err
 		}
+		if state, err := m.reg.Backups.Get(ctx); err == nil { // no hand-over depends on the backups
+			fmt.Fprint(out(c), archiveWarning(state, from.Name, target))
+		}
 	}
 	began := time.Now()
 	p.begin(name)
@@ -74,6 +78,16 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
 	}
 	return nil
+}
+
+// archiveWarning returns the lines that warn of a hand-over while archiving fails, or "". Only the
+// active node archives, and it skips the WAL that it lacks.
+func archiveWarning(s backups.State, from, target string) string {
+	if s.Since.IsZero() || s.Archive.Problem == "" {
+		return ""
+	}
+	return fmt.Sprintf("Warning: archiving of WAL fails. If %s has joined, or was cloned or rewound, since then, it may lack older WAL.\n"+
+		"In that case, make %s active again before the repository is back, or the archive gets a gap.\n", target, from)
 }
 
 // checkCanBeActive returns an error if name is a member without a database.
