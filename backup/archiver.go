@@ -148,7 +148,8 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 
 // resume returns the LSN up to which the archive has the WAL of this branch. It fails if the
 // archive is ahead of the database: only complete segments are archived, so that WAL is not ours.
-func (a *archiver) resume(ctx context.Context, epoch cluster.Epoch, repo *Repository, branch backups.Branch, flushed wal.LSN) (wal.LSN, error) {
+func (a *archiver) resume(ctx context.Context, epoch cluster.Epoch, repo *Repository, branch backups.Branch,
+	flushed wal.LSN) (wal.LSN, error) {
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	if a.size == 0 {

@@ -86,8 +86,10 @@ func archiveWarning(s backups.State, from, target string) string {
 	if s.Since.IsZero() || s.Archive.Problem == "" {
 		return ""
 	}
-	return fmt.Sprintf("Warning: archiving of WAL fails. If %s has joined, or was cloned or rewound, since then, it may lack older WAL.\n"+
-		"In that case, make %s active again before the repository is back, or the archive gets a gap.\n", target, from)
+	return fmt.Sprintf("Warning: archiving of WAL fails. If %s has joined, or was cloned or rewound, "+
+		"since then, it may lack older WAL.\n"+
+		"In that case, make %s active again before the repository is back, or the archive gets a gap.\n",
+		target, from)
 }
 
 // checkCanBeActive returns an error if name is a member without a database.

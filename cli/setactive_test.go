@@ -10,7 +10,8 @@ import (
 
 func TestHandOverWarnsWhileArchivingFails(t *testing.T) {
 	on, failing := time.Now(), backups.Archive{Problem: "no route to host"}
-	if got := archiveWarning(backups.State{Since: on, Archive: failing}, "alpha", "beta"); !strings.Contains(got, "make alpha active again") {
+	got := archiveWarning(backups.State{Since: on, Archive: failing}, "alpha", "beta")
+	if !strings.Contains(got, "make alpha active again") {
 		t.Errorf("archiving fails: got %q", got)
 	}
 	for name, s := range map[string]backups.State{"archiving works": {Since: on}, "backups are off": {Archive: failing}} {

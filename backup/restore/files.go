@@ -165,7 +165,8 @@ func (h *Host) checkReplaceable(files []cluster.FileVersion) error {
 func checkRemovable(root *tree.Dir, roots backup.Roots, name cluster.FilePath) error {
 	info, err := root.Stat(relative(name))
 	if err == nil && (info.IsSpecial() || !roots.Covers(name, info.Mode.IsDir())) {
-		return fmt.Errorf("%q is in the way, and a restore removes no ignored file, socket, FIFO or device; move or delete it", name)
+		return fmt.Errorf("%q is in the way, and a restore removes no ignored file, socket, FIFO or device; "+
+			"move or delete it", name)
 	}
 	var below []string
 	if err == nil && info.Mode.IsDir() {
