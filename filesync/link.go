@@ -53,7 +53,8 @@ func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
 	l := &link{engine: e, peer: p, conn: conn, owners: ownerPool{}, serving: make(chan struct{}, serveParallel),
 		opened: make(chan struct{}), ended: make(chan struct{})}
 	id := protocol.NewDeviceID(conn.ConnectionState().PeerCertificates[0].Raw)
-	l.bep = protocol.NewConnection(id, timeoutReader{conn}, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)
+	frames := &frameReader{from: timeoutReader{conn}}
+	l.bep = protocol.NewConnection(id, frames, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)
 	l.bep.Start()
 	l.bep.ClusterConfig(&protocol.ClusterConfig{}, nil) // the protocol begins with one
 	l.sending.Go(l.keepAlive)
