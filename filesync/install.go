@@ -31,10 +31,10 @@ type job struct {
 	hardLinked   bool       // a change in place would reach the file's other names too
 	noVersion    bool       // there was no room to keep the data of Old
 
-	temp  string   // the new file, until it has its name
-	kept  []string // versions
-	onDir bool     // the disk has a directory under the name
-	aside string   // the new name of that directory, if it had to make way
+	temp  string    // the new file, until it has its name
+	kept  []string  // versions
+	seen  tree.Info // what checkCurrent found under the name
+	aside string    // the new name of that directory, if it had to make way
 	err   error
 }
 
@@ -82,7 +82,7 @@ func (j *job) meta() tree.Meta {
 // index, so it need not wait until the application stops writing the file.
 func (j *job) checkCurrent() error {
 	info, stamp, err := j.session.stat(j.root, j.New.Name)
-	if j.onDir = info.Mode.IsDir(); j.onDir && j.session.isRemnant(j.root, j.New.Name, j.Old) {
+	if j.seen = info; info.Mode.IsDir() && j.session.isRemnant(j.root, j.New.Name, j.Old) {
 		stamp = 0
 	}
 	diskChanged := stamp != j.Old.Stamp && j.Action != replica.Keep
@@ -285,9 +285,9 @@ func (j *job) changeDisk() error {
 		j.New.Stamp, j.New.Inode, j.New.Linked, j.New.Unknown = j.Old.Stamp, j.Old.Inode, j.Old.Linked, j.Old.Unknown
 		return nil
 	case j.change() == ownerRepair:
-		err = j.root.Chown(j.New.Name, j.owner.uid, j.owner.gid)
+		err = j.root.Chown(j.New.Name, j.seen, j.owner.uid, j.owner.gid)
 	case j.change() == metaChange:
-		err = j.root.SetMeta(j.New.Name, j.meta())
+		err = j.root.SetMetaOf(j.New.Name, j.seen, j.meta())
 	case j.Old.State == replica.Present && j.Old.Kind == replica.File:
 		err = j.session.unlink(j.root, j.New.Name, j.replace)
 	default:
@@ -324,17 +324,17 @@ func (j *job) isStoredTime(t time.Time) bool {
 const unknownStamp = 2
 
 func (j *job) replace() error {
-	name, exists := j.New.Name, j.Old.State == replica.Present
-	if j.onDir && !j.New.IsDir() {
+	name, exists, onDir := j.New.Name, j.Old.State == replica.Present, j.seen.Mode.IsDir()
+	if onDir && !j.New.IsDir() {
 		j.removeTempsIn(name)
 	}
-	switch stays := j.onDir && j.session.holdsOnlyIgnored(j.root, name); {
+	switch stays := onDir && j.session.holdsOnlyIgnored(j.root, name); {
 	case stays && j.temp == "":
 		j.session.small.add(name, deep) // the scan notes the remnant
 		return nil
 	case stays && j.New.IsDir():
 		j.removeTemp()
-		return errors.Join(j.root.SetMeta(name, j.meta()), j.root.Sync(map[string]bool{name: true}))
+		return errors.Join(j.root.SetMetaOf(name, j.seen, j.meta()), j.root.Sync(map[string]bool{name: true}))
 	case stays:
 		aside := path.Join(path.Dir(name), asideMark+rand.Text())
 		if err := j.root.Rename(name, aside, false); err != nil {

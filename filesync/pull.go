@@ -143,7 +143,7 @@ func (p *puller) noteResult(j *job, last retry) {
 		delay = min(2*last.delay, maxRetry)
 	}
 	p.retries[name] = retry{j.Step, delay, time.Now().Add(delay)}
-	outdated := errors.Is(j.err, errOutdated) || tree.IsMissing(j.err)
+	outdated := errors.Is(j.err, errOutdated) || errors.Is(j.err, tree.ErrReplaced) || tree.IsMissing(j.err)
 	p.with(func(r *replica.Replica) {
 		if r.NoteFailure(name, !outdated, time.Now()); outdated {
 			r.NoteUnsent(j.Peer, j.Source)

@@ -141,7 +141,7 @@ func (s *session) updateTop(want top, take bool) error {
 	var failure error
 	if take {
 		owner := s.engine.owners.resolve(want.Owner)
-		if failure = writeTop(root, info.Meta, want.Mode, owner); failure == nil {
+		if failure = writeTop(root, info, want.Mode, owner); failure == nil {
 			have = localTop{want, owner.unknown}
 		}
 	}
@@ -159,9 +159,9 @@ func (s *session) readTop(disk tree.Meta) (t localTop) {
 }
 
 // writeTop changes only what differs, because chmod clears a setgid bit that an operator has set.
-func writeTop(root *tree.Dir, disk tree.Meta, mode fs.FileMode, owner localOwner) error {
+func writeTop(root *tree.Dir, disk tree.Info, mode fs.FileMode, owner localOwner) error {
 	if owner.uid >= 0 && (owner.uid != disk.UID || owner.gid != disk.GID) {
-		if err := root.Chown(".", owner.uid, owner.gid); err != nil {
+		if err := root.Chown(".", disk, owner.uid, owner.gid); err != nil {
 			return err
 		}
 	}

@@ -2,6 +2,7 @@ package tree
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"os"
@@ -12,6 +13,10 @@ import (
 
 // Permissions are the bits of a mode that are read and written: never setuid or setgid.
 const Permissions = fs.ModePerm | fs.ModeSticky
+
+// ErrReplaced means that a name no longer leads to the expected file. The application's user can
+// rename a file that it cannot read onto any name, and must not become its owner that way.
+var ErrReplaced = errors.New("another file has taken the name")
 
 // Meta is what a file has beside its data.
 type Meta struct {
@@ -39,6 +44,11 @@ func (m Meta) IsSpecial() bool { return m.Mode&fs.ModeIrregular != 0 }
 
 // IsSymlink reports whether the file is a symbolic link.
 func (m Meta) IsSymlink() bool { return m.Mode&fs.ModeSymlink != 0 }
+
+// isSameFile also compares owner and mode, because a new file can reuse an inode.
+func (i Info) isSameFile(other Info) bool {
+	return i.ID == other.ID && i.Mode == other.Mode && i.UID == other.UID && i.GID == other.GID
+}
 
 // Stat describes a name. It does not follow a symbolic link.
 func (d *Dir) Stat(name string) (info Info, err error) {
@@ -97,17 +107,16 @@ func infoOf(s *unix.Stat_t) Info {
 func (d *Dir) Create(name string, m Meta, fill func(*os.File) error) error {
 	switch {
 	case m.IsSymlink():
-		return d.at("link", name, func(dir int, base string) error {
-			if err := unix.Symlinkat(m.Target, dir, base); err != nil {
-				return err
-			}
-			return unix.Fchownat(dir, base, m.UID, m.GID, unix.AT_SYMLINK_NOFOLLOW)
-		})
+		err := d.at("link", name, func(dir int, base string) error { return unix.Symlinkat(m.Target, dir, base) })
+		if err != nil {
+			return err
+		}
+		return d.chownIf(name, m.UID, m.GID, Info.IsSymlink)
 	case m.Mode.IsDir():
 		if err := d.at("mkdir", name, func(dir int, base string) error { return unix.Mkdirat(dir, base, 0o700) }); err != nil {
 			return err
 		}
-		return d.SetMeta(name, m)
+		return d.setMetaIf(name, m, checkEmpty)
 	}
 	return d.Beside(name, func(d *Dir) error { return d.createFile(name, m, fill) })
 }
@@ -118,13 +127,39 @@ func (d *Dir) createFile(name string, m Meta, fill func(*os.File) error) error {
 		return err
 	}
 	if err = fill(f); err == nil {
-		err = d.setMeta(f, name, m)
+		err = setMeta(f, m)
 	}
 	return errors.Join(err, f.Close())
 }
 
+// checkEmpty tells a new directory from one that holds somebody's files.
+func checkEmpty(dir *os.File) error {
+	switch _, err := dir.Readdirnames(1); {
+	case err == nil:
+		return &fs.PathError{Op: "mkdir", Path: dir.Name(), Err: ErrReplaced}
+	case !errors.Is(err, io.EOF):
+		return err
+	}
+	return nil
+}
+
 // SetMeta changes the owner, mode and time of a file or a directory.
 func (d *Dir) SetMeta(name string, m Meta) error {
+	return d.setMetaIf(name, m, func(*os.File) error { return nil })
+}
+
+// SetMetaOf is SetMeta for the file that Stat has seen. For any other it returns ErrReplaced.
+func (d *Dir) SetMetaOf(name string, seen Info, m Meta) error {
+	return d.setMetaIf(name, m, func(f *os.File) error {
+		info, err := StatFile(f)
+		if err == nil && !seen.isSameFile(info) {
+			return &fs.PathError{Op: "change", Path: f.Name(), Err: ErrReplaced}
+		}
+		return err
+	})
+}
+
+func (d *Dir) setMetaIf(name string, m Meta, check func(*os.File) error) error {
 	flags := unix.O_RDONLY
 	if m.Mode.IsDir() {
 		flags = dirFlags
@@ -133,13 +168,33 @@ func (d *Dir) SetMeta(name string, m Meta) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(d.setMeta(f, name, m), f.Close())
+	if err = check(f); err == nil {
+		err = setMeta(f, m)
+	}
+	return errors.Join(err, f.Close())
 }
 
-// Chown changes only the owner of a name. It does not follow a symbolic link.
-func (d *Dir) Chown(name string, uid, gid int) error {
+// Chown changes only the owner of the file that Stat has seen. For any other it returns
+// ErrReplaced. It does not follow a symbolic link.
+func (d *Dir) Chown(name string, seen Info, uid, gid int) error {
+	return d.chownIf(name, uid, gid, seen.isSameFile)
+}
+
+func (d *Dir) chownIf(name string, uid, gid int, expected func(Info) bool) error {
 	return d.at("chown", name, func(dir int, base string) error {
-		return unix.Fchownat(dir, base, uid, gid, unix.AT_SYMLINK_NOFOLLOW)
+		fd, err := unix.Openat(dir, base, unix.O_PATH|noFollow, 0)
+		if err != nil {
+			return err
+		}
+		defer unix.Close(fd)
+		var s unix.Stat_t
+		if err := unix.Fstat(fd, &s); err != nil {
+			return err
+		}
+		if !expected(infoOf(&s)) {
+			return ErrReplaced
+		}
+		return unix.Fchownat(fd, "", uid, gid, unix.AT_EMPTY_PATH)
 	})
 }
 
@@ -150,7 +205,7 @@ func (d *Dir) Touch(name string) error {
 	})
 }
 
-func (d *Dir) setMeta(f *os.File, name string, m Meta) error {
+func setMeta(f *os.File, m Meta) error {
 	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode&Permissions)); err != nil || m.ModTime.IsZero() {
 		return err
 	}
@@ -158,18 +213,24 @@ func (d *Dir) setMeta(f *os.File, name string, m Meta) error {
 	if err != nil {
 		return err
 	}
-	return d.at("set the time of", name, func(dir int, base string) error {
-		return unix.UtimesNanoAt(dir, base, []unix.Timespec{t, t}, unix.AT_SYMLINK_NOFOLLOW)
-	})
+	if err := unix.UtimesNano(fmt.Sprintf("/proc/self/fd/%d", f.Fd()), []unix.Timespec{t, t}); err != nil {
+		return &fs.PathError{Op: "set the time of", Path: f.Name(), Err: err}
+	}
+	return nil
 }
 
-// CopyTo writes the data of a file into an empty one. Holes stay holes.
+// CopyTo is Copy from a name.
 func (d *Dir) CopyTo(to *os.File, name string) error {
 	from, err := d.Read(name)
 	if err != nil {
 		return err
 	}
 	defer from.Close()
+	return Copy(to, from)
+}
+
+// Copy writes the data of a file into an empty one. Holes stay holes.
+func Copy(to, from *os.File) error {
 	size, err := from.Seek(0, io.SeekEnd)
 	if err != nil {
 		return err

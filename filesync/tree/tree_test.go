@@ -59,3 +59,31 @@ func TestSyncSkipsSpecialFiles(t *testing.T) {
 		}
 	}
 }
+
+// The application's user can rename a file that it cannot read onto a name after any check.
+func TestAFileThatTakesANameIsNotChanged(t *testing.T) {
+	dir := t.TempDir()
+	d, err := Open(dir)
+	if err = errors.Join(err, os.WriteFile(dir+"/x", nil, 0o600), os.WriteFile(dir+"/key", nil, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+	seen, err := d.Stat("x")
+	if err = errors.Join(err, d.Chown("x", seen, -1, -1), d.Rename("key", "x", true)); err != nil {
+		t.Fatal(err)
+	}
+	meta := Meta{Mode: 0o666, UID: -1, GID: -1}
+	for name, err := range map[string]error{
+		"change":          d.SetMetaOf("x", seen, meta),
+		"chown":           d.Chown("x", seen, -1, -1),
+		"a new link":      d.chownIf("x", -1, -1, Info.IsSymlink),
+		"a new directory": d.setMetaIf(".", meta, checkEmpty),
+	} {
+		if !errors.Is(err, ErrReplaced) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	if info, err := d.Stat("x"); err != nil || info.Mode != 0o600 {
+		t.Errorf("the key has the mode %v: %v", info.Mode, err)
+	}
+}

@@ -97,12 +97,27 @@ func (s *Store) copy(folder *tree.Dir, name, to string, withData bool) error {
 	if err != nil {
 		return err
 	}
+	fill := func(*os.File) error { return nil }
+	if withData && info.Mode.IsRegular() {
+		// A rename may give the name to another file at any time. So the owner, the mode and the
+		// data must all come from one descriptor.
+		from, err := folder.Read(name)
+		if err != nil {
+			return err
+		}
+		defer from.Close()
+		if info, err = tree.StatFile(from); err != nil {
+			return err
+		}
+		if !info.Mode.IsRegular() {
+			return tree.ErrReplaced
+		}
+		fill = func(f *os.File) error { return tree.Copy(f, from) }
+	} else {
+		info.Allocated = 0
+	}
 	if !s.Ownership {
 		info.UID, info.GID = -1, -1
-	}
-	fill := func(f *os.File) error { return folder.CopyTo(f, name) }
-	if !withData {
-		info.Allocated, fill = 0, func(*os.File) error { return nil }
 	}
 	store, err := s.open()
 	if err != nil {

@@ -7,6 +7,10 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
 func TestIDs(t *testing.T) {
@@ -155,5 +159,34 @@ func TestPathsMayBeLongerThanPathMax(t *testing.T) {
 	err = s.Prune(now.Add(time.Hour), 10)
 	if left, _ := os.ReadDir(dir); err != nil || len(left) > 0 {
 		t.Errorf("%v stays: %.100v", left, err)
+	}
+}
+
+// The application's user swaps its own file with one that it cannot read.
+func TestAVersionHasTheModeOfItsData(t *testing.T) {
+	dir, store := t.TempDir(), t.TempDir()
+	x, y := filepath.Join(dir, "x"), filepath.Join(dir, "y")
+	folder, err := tree.Open(dir)
+	if err = errors.Join(err, os.WriteFile(x, nil, 0o644), os.WriteFile(y, []byte("secret"), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	defer folder.Close()
+	swapped := make(chan struct{})
+	t.Cleanup(func() { <-swapped })
+	go func() {
+		defer close(swapped)
+		for t.Context().Err() == nil {
+			_ = unix.Renameat2(unix.AT_FDCWD, x, unix.AT_FDCWD, y, unix.RENAME_EXCHANGE)
+		}
+	}()
+	s := &Store{Dir: store, Trusted: store}
+	for range 1000 {
+		id, err := s.Keep(folder, "x", Replaced, time.Time{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if info, err := os.Stat(filepath.Join(store, id)); err != nil || info.Size() > 0 && info.Mode() != 0o600 {
+			t.Fatalf("the secret is kept as %+v: %v", info, err)
+		}
 	}
 }
