@@ -14,7 +14,7 @@ import (
 )
 
 // Bookkeeping is the prefix of the logical message that marks understudy's own transactions. They
-// do not count as changes of data.
+// do not count as changes of data. Any role can forge the mark, because the WAL names no role.
 const Bookkeeping = "understudy"
 
 // MarkSQL is an SQL expression that marks the whole current transaction as Bookkeeping.
