@@ -104,6 +104,7 @@ func plan(opts UpOptions) (*Cluster, error) {
 	if opts.Dir == "" {
 		opts.Dir = DefaultDir()
 	}
+	hasNoLayout := opts.Nodes == 0 && opts.Runners == 0 && !opts.Witness
 	if opts.Nodes == 0 {
 		opts.Nodes = 3
 		if opts.Witness {
@@ -125,8 +126,11 @@ func plan(opts UpOptions) (*Cluster, error) {
 	}
 	c, err := Open(dir)
 	if err == nil {
+		if hasNoLayout {
+			return c, nil
+		}
 		if n, runners := len(c.managers()), c.count(cluster.Runner); n != opts.Nodes || runners != opts.Runners || c.count(cluster.Witness) > 0 != opts.Witness {
-			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; run 'understudy dev down --dir %s' first, or pass the same --nodes, --runners and --witness", ErrUsage, dir, n, runners, dir)
+			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; run 'understudy dev down --dir %s' first, or leave out --nodes, --runners and --witness", ErrUsage, dir, n, runners, dir)
 		}
 		return c, nil
 	}

@@ -111,6 +111,9 @@ func TestUpWithRunners(t *testing.T) {
 	if text, code := run(t, "info", "--dir", dir); code != 0 || !strings.Contains(text, "127.61.2.12:8008/status  - ") {
 		t.Errorf("info: %d\n%s", code, text)
 	}
+	if again, err := Up(t.Context(), UpOptions{Dir: dir}); err != nil || len(again.Nodes) != 2 {
+		t.Errorf("up without options: %v", err)
+	}
 	opts.Runners = 2
 	if _, err := Up(t.Context(), opts); !errors.Is(err, ErrUsage) || !strings.Contains(err.Error(), "of 1 nodes and 1 runners") {
 		t.Errorf("up with another number of runners: %v", err)
