@@ -58,7 +58,7 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 			return err
 		}
 		if state, err := m.reg.Backups.Get(ctx); err == nil { // no hand-over depends on the backups
-			fmt.Fprint(out(c), archiveWarning(state, from.Name, target))
+			fmt.Fprint(out(c), archiveWarning(state, target))
 		}
 	}
 	began := time.Now()
@@ -82,14 +82,13 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 
 // archiveWarning returns the lines that warn of a hand-over while archiving fails, or "". Only the
 // active node archives, and it skips the WAL that it lacks.
-func archiveWarning(s backups.State, from, target string) string {
+func archiveWarning(s backups.State, target string) string {
 	if s.Since.IsZero() || s.Archive.Problem == "" {
 		return ""
 	}
-	return fmt.Sprintf("Warning: archiving of WAL fails. If %s has joined, or was cloned or rewound, "+
-		"since then, it may lack older WAL.\n"+
-		"In that case, make %s active again before the repository is back, or the archive gets a gap.\n",
-		target, from)
+	return "Warning: archiving of WAL fails. If " + target + " has joined, or was cloned or rewound, " +
+		"since that began, it may lack older WAL.\n" +
+		"To avoid a gap in the archive, a manager that has kept its database must be active when the repository returns.\n"
 }
 
 // checkCanBeActive returns an error if name is a member without a database.
