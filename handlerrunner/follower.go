@@ -39,7 +39,8 @@ func (f *follower) follow(ctx context.Context, o cluster.Observation) error {
 	f.state.changing.Lock()
 	defer f.state.changing.Unlock()
 	db := f.db.cached()
-	lostUpstream := db.Running == cluster.Yes && db.Upstream == "" // its file in conf.d was deleted
+	// Its file in conf.d was deleted, or postgres-helper detached it while the address was missing.
+	lostUpstream := db.Running == cluster.Yes && db.Upstream == ""
 	if f.db.followedEpoch() == active.Epoch && !lostUpstream {
 		if db.ReplayPreventsStreaming() {
 			// An operator may have paused replay to rescue data. Only a blocked failover overrules that.
