@@ -80,6 +80,7 @@ func CheckUnits(ctx context.Context, h *node.Host) error {
 			return err
 		}
 		problems = append(problems, checkName(unit, d), checkTrigger(unit, d, listed, h.Config.Postgres.Unit), checkWants(unit, d, listed))
+		problems = append(problems, checkSockets(ctx, units.Definition, unit, d))
 		if d.Enabled {
 			enabled = append(enabled, unit)
 		}
@@ -97,6 +98,26 @@ func checkName(unit string, d services.Definition) error {
 		return nil
 	}
 	return fmt.Errorf("understudy can neither start nor stop %s, because that is an alias; write %s in understudy.yaml", unit, d.Name)
+}
+
+// checkSockets refuses a unit that needs a socket without a service. 'systemctl disable' causes that
+// if the socket names the unit by an alias. The socket runs on, so only the next boot would show it.
+func checkSockets(ctx context.Context, define func(context.Context, string) (services.Definition, error),
+	unit string, d services.Definition) error {
+	for _, needed := range d.Needs {
+		if filepath.Ext(needed) != ".socket" {
+			continue
+		}
+		socket, _ := define(ctx, needed)
+		for _, service := range socket.Leaves {
+			if _, err := define(ctx, service); errors.Is(err, services.ErrUnknownUnit) {
+				return fmt.Errorf("%[1]s cannot start after a reboot: it needs %[2]s, whose service %[3]s does not exist. "+
+					"'systemctl disable' may have removed that alias. Run 'sudo systemctl edit --full %[1]s' on each host, "+
+					"and remove %[2]s from it", unit, needed, service)
+			}
+		}
+	}
+	return nil
 }
 
 // checkTrigger refuses a timer, socket, path or target under leader whose work could run on two

@@ -25,10 +25,11 @@ services:
 END
 `
 
-// unsafeDropIn lets the worker run on two nodes.
+// unsafeDropIn lets the worker run on two nodes. It also needs a socket whose service is missing.
 const unsafeDropIn = `cd /run/systemd/system
 mkdir web.service.d
-printf '[Unit]\nRequires=worker.service\n' >web.service.d/unsafe.conf
+printf '[Socket]\nListenDatagram=/run/web-log\n' >web-log.socket
+printf '[Unit]\nRequires=worker.service web-log.socket\n' >web.service.d/unsafe.conf
 systemctl daemon-reload
 `
 
@@ -39,12 +40,12 @@ func (h *host) refusesUnsafeUnits(start string) {
 	h.do(application + unsafeDropIn)
 	const disable = "systemctl disable worker.service"
 	said := h.do("! " + start + " 2>&1")
-	for _, remedy := range []string{disable, "move web.service to leader:"} {
+	for _, remedy := range []string{disable, "move web.service to leader:", "remove web-log.socket from it"} {
 		if !strings.Contains(said, remedy) {
 			h.t.Errorf("start does not say %q: %s", remedy, said)
 		}
 	}
-	h.do("rm --recursive /run/systemd/system/web.service.d\n" + disable)
+	h.do("rm --recursive /run/systemd/system/web.service.d /run/systemd/system/web-log.socket\n" + disable)
 }
 
 // checksRun checks the application checks and the checksum of a leader unit under systemd.

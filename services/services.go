@@ -61,6 +61,7 @@ type Definition struct {
 	After []string `json:"after,omitempty"` // the units that it starts after, and stops before
 	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it
 	Wants []string `json:"wants,omitempty"` // the units that its start starts too
+	Needs []string `json:"needs,omitempty"` // those of Wants without which it does not start
 
 	// Leaves has the units that this timer, socket, path or target starts, and that its stop leaves
 	// running. Those of a target lack what it only waits for, such as mounts and other targets.

@@ -362,10 +362,11 @@ func definitionOf(properties map[string]any) Definition {
 	d.Name, _ = properties["Id"].(string)
 	d.After, _ = properties["After"].([]string)
 	d.Parts, _ = properties["ConsistsOf"].([]string)
-	for _, dependency := range []string{"Wants", "Requires", "BindsTo"} {
-		units, _ := properties[dependency].([]string)
-		d.Wants = append(d.Wants, units...)
-	}
+	wants, _ := properties["Wants"].([]string)
+	requires, _ := properties["Requires"].([]string)
+	bindsTo, _ := properties["BindsTo"].([]string)
+	d.Needs = slices.Concat(requires, bindsTo)
+	d.Wants = slices.Concat(wants, d.Needs)
 	d.Persistent, _ = properties["Persistent"].(bool)
 	triggers, _ := properties["Triggers"].([]string)
 	d.Leaves = slices.Clone(triggers)

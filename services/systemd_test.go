@@ -98,7 +98,7 @@ func TestDefinitionOf(t *testing.T) {
 		t.Errorf("got %+v", d)
 	}
 	d = definitionOf(map[string]any{"Wants": []string{"a"}, "Requires": []string{"b"}, "BindsTo": []string{"c"}, "After": after})
-	if !slices.Equal(d.Wants, []string{"a", "b", "c"}) {
+	if !slices.Equal(d.Wants, []string{"a", "b", "c"}) || !slices.Equal(d.Needs, []string{"b", "c"}) {
 		t.Errorf("got %+v", d)
 	}
 	d = definitionOf(map[string]any{"Triggers": []string{"a", "b", "c"}, "ConsistsOf": []string{"a"}, "RequiredBy": []string{"c"}, "Persistent": true})
