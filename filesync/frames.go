@@ -79,16 +79,16 @@ func (r *frameReader) readClusterConfig(size int64) error {
 
 // lacksField reports whether a protobuf message is well-formed, and has no nested message at a path
 // of field numbers.
-func lacksField(message []byte, path ...protowire.Number) bool {
+func lacksField(message []byte, field protowire.Number, below ...protowire.Number) bool {
 	for len(message) > 0 {
 		number, kind, size := protowire.ConsumeField(message)
 		if size < 0 {
 			return false
 		}
-		if number == path[0] && kind == protowire.BytesType {
+		if number == field && kind == protowire.BytesType {
 			_, _, tagSize := protowire.ConsumeTag(message)
 			nested, _ := protowire.ConsumeBytes(message[tagSize:])
-			if len(path) == 1 || !lacksField(nested, path[1:]...) {
+			if len(below) == 0 || !lacksField(nested, below[0], below[1:]...) {
 				return false
 			}
 		}
