@@ -243,6 +243,12 @@ func (c *Raft) TransferFrom(ctx context.Context, node string) error {
 // Servers disagree after most of them were reverted: Raft replaces conflicting log entries, but no
 // server undoes those that it has applied.
 func (c *Raft) Reconcile(ctx context.Context) error {
+	// The leader closes a follower's connection without reading the end of its TLS stream. That
+	// resets the connection, and can cut the snapshot off. Consul refuses to restore a part.
+	return Retry(ctx, func() error { return c.saveAndRestore(ctx) })
+}
+
+func (c *Raft) saveAndRestore(ctx context.Context) error {
 	snapshot, _, err := c.api.Snapshot().Save(consistent(ctx))
 	if err != nil {
 		return failed("save a snapshot of Consul", err)

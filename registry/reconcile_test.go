@@ -3,8 +3,10 @@ package registry_test
 import (
 	"context"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -12,6 +14,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
@@ -61,6 +64,26 @@ func TestReconcileAfterRevert(t *testing.T) {
 		if a, b := localKeys(t, kept), localKeys(t, s); !slices.Equal(a, b) {
 			t.Errorf("%s has %v, but %s has %v", kept.Config.Name, a, s.Config.Name, b)
 		}
+	}
+}
+
+// A real follower gave this answer for 62 of 600 snapshots.
+func TestReconcileSurvivesAResetConnection(t *testing.T) {
+	var saves, restores atomic.Int32
+	agent := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPut {
+			restores.Add(1)
+		} else if saves.Add(1) == 1 {
+			http.Error(w, "failed to decode response: connection reset by peer", http.StatusInternalServerError)
+		}
+	}))
+	defer agent.Close()
+	c, err := registry.Open(registry.Config{Address: agent.Listener.Addr().String()})
+	check(t, err)
+	defer c.Close()
+	check(t, c.Raft.Reconcile(t.Context()))
+	if n := restores.Load(); n != 1 {
+		t.Errorf("%d restores, want 1", n)
 	}
 }
 
