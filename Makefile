@@ -8,7 +8,10 @@ DIST    ?= $(CURDIR)/dist
 FORMATS := deb rpm
 GO      := go
 PACKAGES ?= ./...
-BUILD   := $(GO) build -ldflags '-X github.com/understudy-ha/understudy/node.Version=$(VERSION)'
+STAMP   := -X github.com/understudy-ha/understudy/node.Version=$(VERSION)
+BUILD   := $(GO) build -ldflags '$(STAMP)'
+# The package has no debug information, and linking is faster without it.
+BUILD_PACKED := $(GO) build -ldflags '-w $(STAMP)'
 export PATH := $(BIN):$(PATH)
 # The programs, vet and the tests share these settings, so a bare machine compiles each package once.
 export CGO_ENABLED := 0
@@ -33,7 +36,7 @@ build: setup ## the binaries, into bin/
 
 package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Consul included, into dist/; FORMATS=deb for the .deb alone
 	@packaging/setup package
-	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
+	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD_PACKED) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
 	packaging/package $(DIST) $(VERSION) $(FORMATS) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
 # The packages whose tests are fast and need no server, except for the tests in SLOW.

@@ -79,7 +79,7 @@ func runAll(m *testing.M) (code int, err error) {
 // build builds one of our programs with the given version.
 func build(file, pkg, version string) error {
 	out, err := exec.Command("go", "build", "-ldflags",
-		"-X github.com/understudy-ha/understudy/node.Version="+version, "-o", file, "../../"+pkg).CombinedOutput()
+		"-w -X github.com/understudy-ha/understudy/node.Version="+version, "-o", file, "../../"+pkg).CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("build %s: %w\n%s", pkg, err, out)
 	}
