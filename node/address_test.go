@@ -11,7 +11,7 @@ import (
 func TestLacksAddress(t *testing.T) {
 	runtime.LockOSThread() // for good: the thread ends with the test, and so does its network
 	if err := syscall.Unshare(syscall.CLONE_NEWNET); err != nil {
-		t.Skipf("needs a network namespace: %v", err)
+		t.Fatalf("needs a network namespace: %v", err)
 	}
 	const script = `ip link set lo up
 		ip link add up0 type veth peer name down0
@@ -26,7 +26,7 @@ func TestLacksAddress(t *testing.T) {
 	}
 	for _, nonlocal := range []string{"0", "1"} {
 		if err := os.WriteFile("/proc/sys/net/ipv4/ip_nonlocal_bind", []byte(nonlocal), 0o644); err != nil {
-			t.Skipf("needs to set ip_nonlocal_bind: %v", err)
+			t.Fatalf("needs to set ip_nonlocal_bind: %v", err)
 		}
 		for ip, want := range map[string]bool{
 			"127.0.0.12": false, "192.0.2.1": false, "192.0.2.2": false, "198.51.100.1": false, "2001:db8::1": false,
