@@ -22,6 +22,9 @@ const (
 	// leaveFreeFor is how long a node without a lease leaves an address alone that another host has
 	// answered for. The address may be on its way to the next active node.
 	leaveFreeFor = 10 * time.Second
+	// keepMACFor is how long a lasting conflict names the same host. Each new text is an event, and
+	// forged answers can have a new MAC address each.
+	keepMACFor = time.Minute
 	// maxLifetime is longer than any lease.
 	maxLifetime = 5 * time.Minute
 )
@@ -33,6 +36,8 @@ type Link struct {
 	announced time.Time
 	conflict  error     // from the last probe
 	inUseAt   time.Time // when a claim without a lease last found another host with the address
+	named     error     // the ErrInUse that names the other host; nil if none answers
+	namedAt   time.Time
 }
 
 // Hold takes the address if no other host answers for it. If another host answers later, a node
@@ -44,7 +49,7 @@ func (l *Link) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool,
 	}
 	due := !nic.held || time.Since(l.announced) >= announceEvery
 	if due {
-		l.conflict = nic.probe(ctx)
+		l.conflict = l.keepMAC(nic.probe(ctx))
 	}
 	if !claim.Lease && errors.Is(l.conflict, ErrInUse) {
 		l.inUseAt = time.Now()
@@ -67,6 +72,18 @@ func (l *Link) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool,
 		l.conflict = errors.Join(l.conflict, nic.announce())
 	}
 	return true, l.conflict
+}
+
+// keepMAC returns the result of a probe, or an earlier one of the same conflict.
+func (l *Link) keepMAC(result error) error {
+	if !errors.Is(result, ErrInUse) {
+		l.named = nil
+		return result
+	}
+	if l.named == nil || time.Since(l.namedAt) >= keepMACFor {
+		l.named, l.namedAt = result, time.Now()
+	}
+	return l.named
 }
 
 // Release resets the connections to the address, and removes it.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/mdlayher/arp"
 	"github.com/mdlayher/ndp"
+	"golang.org/x/net/ipv6"
 )
 
 // A probe for a free address asks several times, in case a packet is lost. It is much shorter than
@@ -46,8 +47,8 @@ func (n networkInterface) withNeighbours(do func(neighbours) error) error {
 		c.Client, err = arp.Dial(ifi)
 		conn = c
 	} else {
-		c := ndpConn{mac: ifi.HardwareAddr, address: n.address}
-		c.Conn, _, err = ndp.Listen(ifi, ndp.Addr(n.own.String()))
+		c := ndpConn{index: ifi.Index, mac: ifi.HardwareAddr, address: n.address}
+		c.Conn, err = listenNDP(ifi, n.own)
 		conn = c
 	}
 	if err != nil {
@@ -139,8 +140,22 @@ func (c arpConn) readAnswer() (net.HardwareAddr, error) {
 
 type ndpConn struct {
 	*ndp.Conn
+	index   int // of the interface
 	mac     net.HardwareAddr
 	address netip.Addr
+}
+
+// listenNDP opens a socket that tells the hop limit and the interface of each packet.
+func listenNDP(ifi *net.Interface, own netip.Addr) (*ndp.Conn, error) {
+	conn, _, err := ndp.Listen(ifi, ndp.Addr(own.String()))
+	if err != nil {
+		return nil, err
+	}
+	if err := conn.SetControlMessage(ipv6.FlagHopLimit|ipv6.FlagInterface, true); err != nil {
+		conn.Close()
+		return nil, err
+	}
+	return conn, nil
 }
 
 // ask sends a neighbour solicitation.
@@ -160,12 +175,17 @@ func (c ndpConn) announce() error {
 	return c.WriteTo(m, nil, netip.IPv6LinkLocalAllNodes())
 }
 
+// readAnswer ignores answers from other networks: those that arrive on another interface, and those
+// whose hop limit a router has lowered (RFC 4861, 7.1.2).
 func (c ndpConn) readAnswer() (net.HardwareAddr, error) {
 	buf := make([]byte, 1500)
 	for {
-		n, _, _, err := c.ReadRaw(buf)
+		n, arrival, _, err := c.ReadRaw(buf)
 		if err != nil {
 			return nil, err
+		}
+		if arrival == nil || arrival.HopLimit != ndp.HopLimit || arrival.IfIndex != c.index {
+			continue
 		}
 		m, _ := ndp.ParseMessage(buf[:n]) // nil for other and for malformed packets
 		answer, ok := m.(*ndp.NeighborAdvertisement)

@@ -91,15 +91,21 @@ func onBothFamilies(t *testing.T, test func(t *testing.T, a, b *host)) {
 	for family, format := range map[string]string{"IPv4": "10.0.%d.%%d/24", "IPv6": "fd00:%d::%%d/64"} {
 		t.Run(family, func(t *testing.T) {
 			t.Parallel()
-			id := bridges.Add(1)
-			n := &network{t: t, bridge: fmt.Sprint("br", id), format: fmt.Sprintf(format, id)}
-			n.address = netip.MustParsePrefix(fmt.Sprintf(n.format, 100))
-			run(t, "ip link add %s type bridge mcast_snooping 0", n.bridge)
-			run(t, "ip link set %s up", n.bridge)
-			run(t, "ip address add %s dev %s", n.entry(9), n.bridge)
+			n := newNetwork(t, format)
 			test(t, n.addHost("a", 1), n.addHost("b", 2))
 		})
 	}
+}
+
+// newNetwork adds a bridge. Its number fills in the first verb of format.
+func newNetwork(t *testing.T, format string) *network {
+	id := bridges.Add(1)
+	n := &network{t: t, bridge: fmt.Sprint("br", id), format: fmt.Sprintf(format, id)}
+	n.address = netip.MustParsePrefix(fmt.Sprintf(n.format, 100))
+	run(t, "ip link add %s type bridge mcast_snooping 0", n.bridge)
+	run(t, "ip link set %s up", n.bridge)
+	run(t, "ip address add %s dev %s", n.entry(9), n.bridge)
+	return n
 }
 
 // entry returns the arguments with which "ip address add" adds an address that works at once.
