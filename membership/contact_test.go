@@ -120,7 +120,6 @@ func connectHosts(t *testing.T, network string, addresses ...string) map[string]
 			ip("-n %s address add %s/64 dev eth0 nodad", ns, address)
 		} else {
 			ip("-n %s address add %s/24 dev eth0", ns, address)
-			ip("-n %s route add default dev eth0", ns)
 		}
 		hosts[address] = ns
 	}
