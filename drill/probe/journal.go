@@ -61,15 +61,6 @@ func (j Journal) Longest(from, to time.Time) Gap {
 	return longest
 }
 
-// Confirmed returns the acknowledged writes, with times relative to since.
-func (j Journal) Confirmed(since time.Time) []Confirmed {
-	var writes []Confirmed
-	for _, a := range j.Acks {
-		writes = append(writes, Confirmed{a.Node, a.Timeline, a.Sent.Sub(since), a.At.Sub(since)})
-	}
-	return writes
-}
-
 // Discount marks as indeterminate the writes that node acknowledged between from and to on any
 // timeline but the given one. The writes of a minority partition may be discarded when the cluster
 // heals. It returns the number of affected rows.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/test/periods"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -75,11 +76,14 @@ func (b *bench) watchAll(ctx context.Context, limits ...time.Duration) (*writers
 
 // twoWriters returns for how long two databases acknowledged writes.
 func (b *bench) twoWriters(journals []probe.Journal) (total time.Duration) {
-	var writes []probe.Confirmed
+	var writes []periods.Write
 	for _, j := range journals {
-		writes = append(writes, j.Confirmed(b.began)...)
+		for _, a := range j.Acks {
+			sent, acknowledged := a.Sent.Sub(b.began), a.At.Sub(b.began)
+			writes = append(writes, periods.Write{Node: a.Node, Timeline: a.Timeline, Call: sent, Return: acknowledged})
+		}
 	}
-	for _, o := range probe.Overlaps(probe.WritePeriods(writes)) {
+	for _, o := range periods.Overlaps(periods.Group(writes)) {
 		total += o.Lasted
 		b.printf("%s on timeline %s and %s on timeline %s both acknowledged writes for %s",
 			o.A.Node, o.A.Timeline, o.B.Node, o.B.Timeline, rig.Millis(o.Lasted))

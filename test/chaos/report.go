@@ -60,7 +60,7 @@ type Report struct {
 	Uploads       int     `json:"uploads"`       // files that a standby confirmed
 	ElectedReads  int     `json:"elected_reads"` // reads of the key "elected"
 	Epochs        int     `json:"epochs"`        // distinct epochs seen
-	WritePeriods  int     `json:"write_periods"` // see probe.WritePeriod
+	WritePeriods  int     `json:"write_periods"` // see periods.Period
 	TwoWritersMs  float64 `json:"two_writers"`   // overlap of two primaries
 
 	Violations []Violation `json:"violations"`

@@ -5,28 +5,28 @@ import (
 	"slices"
 	"time"
 
-	"github.com/understudy-ha/understudy/drill/probe"
+	"github.com/understudy-ha/understudy/test/periods"
 )
 
 // writePeriods returns the intervals in which databases acknowledged writes, and the operations
 // that their First and Last index.
-func writePeriods(ops []Op) ([]probe.WritePeriod, []Op) {
+func writePeriods(ops []Op) ([]periods.Period, []Op) {
 	var acknowledged []Op
-	var writes []probe.Confirmed
+	var writes []periods.Write
 	for _, o := range ops {
 		if o.acknowledged() {
 			acknowledged = append(acknowledged, o)
-			writes = append(writes, probe.Confirmed{Node: o.Node, Timeline: o.Timeline, Call: o.Call, Return: o.Return})
+			writes = append(writes, periods.Write{Node: o.Node, Timeline: o.Timeline, Call: o.Call, Return: o.Return})
 		}
 	}
-	return probe.WritePeriods(writes), acknowledged
+	return periods.Group(writes), acknowledged
 }
 
 // TwoWriters returns for how long two databases acknowledged writes at once, and a violation for
 // each overlap.
 func TwoWriters(ops []Op) (total time.Duration, found []Violation) {
 	list, writes := writePeriods(ops)
-	for _, o := range probe.Overlaps(list) {
+	for _, o := range periods.Overlaps(list) {
 		total += o.Lasted
 		found = append(found, Violation{Kind: "two writers", Message: fmt.Sprintf(
 			"%s on timeline %s and %s on timeline %s both acknowledged writes for %s", o.A.Node, o.A.Timeline, o.B.Node, o.B.Timeline, o.Lasted),

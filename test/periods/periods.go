@@ -1,4 +1,5 @@
-package probe
+// Package periods finds the times in which two databases acknowledged writes at once.
+package periods
 
 import (
 	"cmp"
@@ -6,15 +7,15 @@ import (
 	"time"
 )
 
-// Confirmed is a write that a database has acknowledged. Both times are offsets from a common start
-// on the monotonic clock.
-type Confirmed struct {
+// Write is a write that a database has acknowledged. Both times are offsets from a common start on
+// the monotonic clock.
+type Write struct {
 	Node, Timeline string // the timeline as in WAL file names
 	Call, Return   time.Duration
 }
 
-// WritePeriod is the interval in which one database acknowledged writes on one timeline.
-type WritePeriod struct {
+// Period is the interval in which one database acknowledged writes on one timeline.
+type Period struct {
 	Node, Timeline string
 	First          int           // index of the write that was acknowledged first
 	Last           int           // index of the write that was sent last
@@ -22,15 +23,15 @@ type WritePeriod struct {
 	To             time.Duration // the call of Last
 }
 
-// WritePeriods groups writes into periods, sorted by start.
-func WritePeriods(writes []Confirmed) []WritePeriod {
+// Group groups writes into periods, sorted by start.
+func Group(writes []Write) []Period {
 	type key struct{ node, timeline string }
-	all := make(map[key]WritePeriod)
+	all := make(map[key]Period)
 	for i, w := range writes {
 		k := key{w.Node, w.Timeline}
 		r, ok := all[k]
 		if !ok {
-			r = WritePeriod{w.Node, w.Timeline, i, i, w.Return, w.Call}
+			r = Period{w.Node, w.Timeline, i, i, w.Return, w.Call}
 		}
 		if w.Return < r.From {
 			r.First, r.From = i, w.Return
@@ -40,23 +41,23 @@ func WritePeriods(writes []Confirmed) []WritePeriod {
 		}
 		all[k] = r
 	}
-	var list []WritePeriod
+	var list []Period
 	for _, r := range all {
 		list = append(list, r)
 	}
-	slices.SortFunc(list, func(a, b WritePeriod) int { return cmp.Compare(a.From, b.From) })
+	slices.SortFunc(list, func(a, b Period) int { return cmp.Compare(a.From, b.From) })
 	return list
 }
 
 // Overlap is an interval in which two databases acknowledged writes. B's period began later, yet A
 // acknowledged a write that was sent after B's first acknowledgement.
 type Overlap struct {
-	A, B   WritePeriod
+	A, B   Period
 	Lasted time.Duration
 }
 
 // Overlaps returns every overlap between two periods. The periods must be sorted by start.
-func Overlaps(periods []WritePeriod) []Overlap {
+func Overlaps(periods []Period) []Overlap {
 	var found []Overlap
 	for i, a := range periods {
 		for _, b := range periods[i+1:] {
