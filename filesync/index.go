@@ -146,7 +146,12 @@ func saveEntry(b *bbolt.Bucket, e *replica.Entry) error {
 	if e.State == replica.Absent {
 		return b.Delete([]byte(e.Name))
 	}
-	value, err := json.Marshal(record{e.State, e.Kind, e.Mode, e.Size, e.ModTime, []byte(e.Data), e.Owner, e.Version.Counters, e.Since, e.Inode, e.Linked, e.Stamp, e.Written, e.Held, e.Suspect, e.Drifted, e.Renamed, e.Unknown, e.AfterTerm})
+	value, err := json.Marshal(record{
+		State: e.State, Version: e.Version.Counters, Since: e.Since,
+		Held: e.Held, Suspect: e.Suspect, Drifted: e.Drifted, Renamed: e.Renamed, Unknown: e.Unknown,
+		Inode: e.Inode, Linked: e.Linked, Stamp: e.Stamp, Written: e.Written, AfterTerm: e.AfterTerm,
+		Kind: e.Kind, Mode: e.Mode, Size: e.Size, ModTime: e.ModTime, Data: []byte(e.Data), Owner: e.Owner,
+	})
 	if err != nil {
 		return err
 	}
