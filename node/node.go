@@ -238,7 +238,8 @@ func (h *Host) Vitals() cluster.Vitals {
 }
 
 // Storage returns check-runner's report on the database's disk, or an empty one if that is missing
-// or stale.
+// or stale. The age limit grows with check_ttl_multiplier, as h.Record has it. So a daemon must
+// call Storage on a Host whose record it keeps up to date.
 func (h *Host) Storage() cluster.StorageReport {
 	s, err := statefile.Read[cluster.StorageReport](h.Layout.Storage())
 	if err != nil || time.Since(s.At) > max(config.StaleAfter, h.Record.Options().Stretch(cluster.CheckStorage.TTL())) {
