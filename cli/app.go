@@ -70,7 +70,8 @@ func App() *urfave.App {
 		},
 		Commands: []*urfave.Command{clusterCommand(), filesCommand(), configCommand(), divergenceCommand(), certsCommand(),
 			backupCommand(), restoreCommand(), snapshotCommand(), jobsCommand(),
-			postgresCommand(), doctorCommand(), logsCommand(), alertsCommand(), usersCommand(), profilesCommand(), haproxyCommand(), permissionsCommand(), waitForAddressCommand(), dev.Commands()},
+			postgresCommand(), doctorCommand(), logsCommand(), alertsCommand(), usersCommand(), profilesCommand(),
+			haproxyCommand(), permissionsCommand(), waitForAddressCommand(), dev.Commands()},
 		// main prints the error, once.
 		ExitErrHandler: func(*urfave.Context, error) {},
 		OnUsageError:   onUsageError,

@@ -26,7 +26,8 @@ func clusterCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "cluster", Usage: "create, join, inspect and manage a cluster",
 		Subcommands: []*urfave.Command{
-			startCommand(), joinCommand(), teardownCommand(), statusCommand(), checkCommand(), nodesCommand(), setActiveCommand(), optionsCommand(), tokenCommand(), pauseCommand(), resumeCommand(),
+			startCommand(), joinCommand(), teardownCommand(), statusCommand(), checkCommand(), nodesCommand(),
+			setActiveCommand(), optionsCommand(), tokenCommand(), pauseCommand(), resumeCommand(),
 			maintenanceCommand(), eventsCommand(), explainCommand(), drillCommand(),
 		},
 	}
@@ -171,7 +172,8 @@ func collationWarning(ctx context.Context, h *node.Host) string {
 }
 
 func request(c *urfave.Context, o cluster.Options) (*node.Host, membership.Request, error) {
-	r := membership.Request{Name: c.String("cluster-node-name"), Address: c.String("cluster-host-ip"), Kind: cluster.Kind(c.String("kind")), Options: cluster.Options{}.With(o)}
+	r := membership.Request{Name: c.String("cluster-node-name"), Address: c.String("cluster-host-ip"),
+		Kind: cluster.Kind(c.String("kind")), Options: cluster.Options{}.With(o)}
 	if r.Address != "" {
 		if err := cluster.CheckAddress(r.Address); err != nil {
 			return nil, r, usagef("--cluster-host-ip: %w", err)

@@ -52,7 +52,8 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	view := o.view
 	s := clusterStatus{
 		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.Elected.Epoch, Timeline: uint32(view.Leader.Timeline),
-		Elected: view.Elected.Node, Reason: cmp.Or(o.snapshot.Undecided(), view.Elected.Reason), Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
+		Elected: view.Elected.Node, Reason: cmp.Or(o.snapshot.Undecided(), view.Elected.Reason),
+		Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
 		Safety: o.snapshot.Safety(),
 	}
 	if a, ok := o.snapshot.Outdated(); ok {

@@ -157,7 +157,8 @@ func (o Observation) lostSource() bool {
 // inMinorityWith reports whether the node is known to be in a minority and should act on the given
 // minority_mode. It is false in a paused cluster, and for a node that does not know the members.
 func (o Observation) inMinorityWith(mode MinorityMode) bool {
-	return o.Verdict == Minority && o.Fresh != Yes && !o.Paused && o.View.Nodes[o.Self].Name != "" && MinorityMode(o.View.Options(o.Self).Get("minority_mode")) == mode
+	return o.Verdict == Minority && o.Fresh != Yes && !o.Paused && o.View.Nodes[o.Self].Name != "" &&
+		MinorityMode(o.View.Options(o.Self).Get("minority_mode")) == mode
 }
 
 // mayStillBeCutOff reports whether a node that serves a minority may continue to do so.
@@ -294,7 +295,9 @@ func transitions() []Transition {
 			return o.runsAsStandby() && o.hasActivePeer() && !o.needsRebuild() && o.Rebuilding != Yes
 		}), nil,
 			"rewound or cloned, and running as a standby"},
-		{Rejoining, Fenced, ifMember(func(o Observation) bool { return o.Primary == Yes || o.Complete == Yes && o.lostSource() }), []Action{Fence, StopLeaderUnits},
+		{Rejoining, Fenced, ifMember(func(o Observation) bool {
+			return o.Primary == Yes || o.Complete == Yes && o.lostSource()
+		}), []Action{Fence, StopLeaderUnits},
 			"PostgreSQL accepts writes although this node is not active, or the active node is gone and this copy may be needed"},
 		{Standby, ActiveMinority, ifMember(func(o Observation) bool {
 			return o.inMinorityWith(MinorityActive) && o.MinorityElected == Yes && o.runsAsStandby()

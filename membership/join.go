@@ -180,7 +180,8 @@ func (j *joining) admission(ctx context.Context) error {
 	for holder, secret := range made {
 		secrets[string(holder)] = secret
 	}
-	reply, err := node.Contact(j.pin, ipOf(j.contact)).Join(ctx, j.contact, api.JoinRequest{TokenID: j.tokenID, Secret: j.secret, CSR: csr, Node: rec.Node, Secrets: secrets})
+	reply, err := node.Contact(j.pin, ipOf(j.contact)).Join(ctx, j.contact,
+		api.JoinRequest{TokenID: j.tokenID, Secret: j.secret, CSR: csr, Node: rec.Node, Secrets: secrets})
 	if err != nil {
 		return err
 	}

@@ -62,7 +62,8 @@ func (dv *Divergence) Export(ctx context.Context, r ExportRequest) (sum divergen
 		}
 		connect = server.connect
 	}
-	e := &exporter{cfg: dv.cfg, data: dv.data, ExportRequest: r, connect: connect, byXID: map[uint32]divergence.Commit{}, seen: map[uint32]bool{}, held: map[uint32]wal.LSN{}}
+	e := &exporter{cfg: dv.cfg, data: dv.data, ExportRequest: r, connect: connect,
+		byXID: map[uint32]divergence.Commit{}, seen: map[uint32]bool{}, held: map[uint32]wal.LSN{}}
 	err = e.gather(ctx)
 	if server != nil {
 		err = errors.Join(err, server.end())

@@ -70,7 +70,7 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 			got.End = lsnOrZero(m[1])
 		} else if strings.Contains(line, "recovery ended before configured recovery target was reached") {
 			got.OutOfWAL = true
-		} else if failure := strings.Contains(line, "ERROR: [") || strings.HasPrefix(line, "FATAL") && !strings.Contains(line, "the database system is"); failure && complaint == "" {
+		} else if complaint == "" && isReplayFailure(line) {
 			complaint = line
 		}
 	}}
@@ -218,4 +218,11 @@ func (s *Scratch) trimHistory(ctx context.Context, tl wal.Timeline) error {
 		}
 		return s.user.writeFile(s.Backups.WALFile(tl.HistoryFile()), text, 0o600)
 	})
+}
+
+// isReplayFailure reports whether a log line is an error of pgBackRest, or a fatal one of
+// PostgreSQL. A connection that is refused because the server is not ready is no failure.
+func isReplayFailure(line string) bool {
+	return strings.Contains(line, "ERROR: [") ||
+		strings.HasPrefix(line, "FATAL") && !strings.Contains(line, "the database system is")
 }

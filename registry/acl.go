@@ -38,7 +38,8 @@ const (
 
 // Holders returns all holders.
 func Holders() []Holder {
-	return []Holder{HolderAgent, HolderDNS, HolderBackupRunner, HolderCheckRunner, HolderConsulWatcher, HolderFileSync, HolderHandlerRunner, HolderJobRunner, HolderMonitor, HolderOperator}
+	return []Holder{HolderAgent, HolderDNS, HolderBackupRunner, HolderCheckRunner, HolderConsulWatcher,
+		HolderFileSync, HolderHandlerRunner, HolderJobRunner, HolderMonitor, HolderOperator}
 }
 
 // Secrets holds the ACL tokens of a node.

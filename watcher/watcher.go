@@ -163,7 +163,8 @@ type activeSeen struct {
 // Run probes, judges and writes the verdict until ctx ends, and then returns nil. The last verdict
 // stays in its file and becomes stale. Run returns an error only for incomplete options.
 func Run(ctx context.Context, o Options) error {
-	if o.Node == "" || o.Verdict == "" || o.Members == "" || o.BootWaitOver == "" || o.Views == nil || o.Prober == nil || o.Raft == nil || o.Gossip == nil || o.Logger == nil {
+	if o.Node == "" || o.Verdict == "" || o.Members == "" || o.BootWaitOver == "" ||
+		o.Views == nil || o.Prober == nil || o.Raft == nil || o.Gossip == nil || o.Logger == nil {
 		return errors.New("consul-watcher: options are not complete")
 	}
 	w := newWatcher(o)

@@ -396,7 +396,8 @@ func (r *reader) step(name string, e cluster.Event) {
 }
 
 func (r *reader) finish() {
-	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || slices.ContainsFunc(r.Rejected, func(p election.Rejected) bool { return p.Node == r.From }))
+	fromRejected := slices.ContainsFunc(r.Rejected, func(p election.Rejected) bool { return p.Node == r.From })
+	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || fromRejected)
 	switch {
 	case r.Asked:
 		r.Why, r.Manual = cmp.Or(r.handOver.Why, r.From+" handed over"), r.handOver.Manual
