@@ -28,7 +28,7 @@ help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: ## install what is missing: Debian packages, and Consul from its Go module
-	@packaging/setup
+	@packaging/setup $(PURPOSES)
 
 build: setup ## the binaries, into bin/
 	@began=$$SECONDS; for p in $(PROGRAMS); do $(BUILD) -o $(BIN)/$$p ./cmd/$$p || exit 1; done; \
@@ -54,8 +54,8 @@ check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
 check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
+test: PURPOSES := test $(if $(filter ./...,$(PACKAGES)),browser)
 test: build vet ## all tests but those of "make e2e", and 2,000 seeds each of 3 and 5 nodes; PACKAGES=./node/... selects packages
-	@packaging/setup test
 	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended

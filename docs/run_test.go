@@ -157,7 +157,7 @@ func binaries(t *testing.T) string {
 		if built.err = os.Chmod(built.dir, 0o755); built.err != nil {
 			return
 		}
-		build := exec.Command("go", "build", "-o", built.dir+"/", "../cmd/...", "../example/notes")
+		build := exec.Command("go", "build", "-ldflags=-w", "-o", built.dir+"/", "../cmd/...", "../example/notes")
 		if out, err := build.CombinedOutput(); err != nil {
 			built.err = fmt.Errorf("build: %w: %s", err, out)
 			return

@@ -26,7 +26,7 @@ func build(t *testing.T, dir string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	build := exec.Command("go", "build", "-o", dir+"/", "../../cmd/...", "../../example/notes")
+	build := exec.Command("go", "build", "-ldflags=-w", "-o", dir+"/", "../../cmd/...", "../../example/notes")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as "make build", whose compiled packages it reuses
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build: %v: %s", err, out)
