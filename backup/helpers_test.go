@@ -62,11 +62,17 @@ func (r *Repository) saveFiles(t *testing.T, at time.Time) {
 	must(t, r.Files.Backup(t.Context(), b, r.host.Layout.Root, []string{"etc"}, func(string) {}))
 }
 
-// saveDatabase takes a full backup, and archives a segment.
+// saveDatabase takes a full backup, and archives its WAL.
 func (r *Repository) saveDatabase(t *testing.T) {
 	t.Helper()
 	must(t, r.Database.Backup(t.Context(), true, "a", nil, func(string) {}))
-	must(t, r.Database.Push(t.Context(), r.firstSegment(t)))
+	info, err := r.Database.Info(t.Context())
+	must(t, err)
+	base := info.Backups[len(info.Backups)-1]
+	branch, dir := backups.Branch{Timeline: base.Stop.Timeline}, filepath.Join(r.Database.Local.DataDir, "pg_wal")
+	for s := branch.SegmentAt(base.Start, defaultSegmentSize); s.Start < base.Stop.LSN; s.Start += s.Size {
+		must(t, r.Database.Push(t.Context(), filepath.Join(dir, s.Name())))
+	}
 }
 
 // firstSegment returns the oldest segment in pg_wal.

@@ -93,11 +93,14 @@ func (r *Repository) find(ctx context.Context, at time.Time, reg *registry.Clien
 		_, at = p.owner()
 	}
 	p.repo, p.At = r, at.Local()
+	if p.Database.SegmentSize != 0 { // a wrong size would show false gaps
+		p.Database.Backups = backups.MarkLackingWAL(p.Database.Backups, p.Branch, archive)
+	}
 	files := backups.MarkUnarchived(backups.WithoutFuture(p.Files, time.Now()), p.Database.Backups, archive)
 	p.Before, p.After = backups.Around(files, at)
 	p.Consistent = backups.LastConsistent(files, p.Database.Backups, p.Branch, at)
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
-	if err == nil && p.Database.SegmentSize != 0 { // a wrong size would show false gaps
+	if err == nil && p.Database.SegmentSize != 0 {
 		p.Before.InGap = p.Branch.IsInGap(p.Before, p.Database.Backups, archive)
 		p.After.InGap = p.Branch.IsInGap(p.After, p.Database.Backups, archive)
 		p.gap, _ = p.gapIn(archive)

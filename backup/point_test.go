@@ -278,4 +278,23 @@ func TestFindKnowsWhereTheArchiveEnds(t *testing.T) {
 	if p := latestAfterBackup(later, n.pg.Monitor.Observe(ctx).Position); !p.At.Equal(later) || !p.Before.Unarchived || !p.Consistent.At.Equal(at) {
 		t.Errorf("without the last commit: got %+v and the consistent point %s, want %s", p.Before, p.Consistent.At, at)
 	}
+
+	// A base backup has ended too, but its WAL is missing.
+	n.update(t, func(s *backups.State) { s.Claim(backups.Database, "a", n.task.view, time.Now()) })
+	must(t, n.repo.Database.Backup(ctx, false, "a", nil, func(string) {}))
+	unusable := n.repo.mustList(t).Database.Backups[1]
+	time.Sleep(time.Until(unusable.Ended))
+	if rows, err := n.restoreRows(t, time.Now()); rows != "archived" {
+		t.Errorf("after a base backup without WAL: got %q (%v), want the archived row", rows, err)
+	}
+	verify := func(lastHeartbeat time.Time) error {
+		n.update(t, func(s *backups.State) { s.Change(backups.Database, func(r *backups.Run) { r.Seen = lastHeartbeat }) })
+		_, err := n.repo.verifyArchive(ctx, n.reg)
+		return err
+	}
+	n.publishLeader(t)
+	must(t, verify(time.Now())) // the run still waits for the archive
+	if err := verify(time.Time{}); !strings.Contains(errorText(err), "lacks the WAL of backup "+unusable.ID) {
+		t.Errorf("after the run, verify ends with %v", err)
+	}
 }

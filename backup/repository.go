@@ -205,19 +205,33 @@ func (r *Repository) giveFolders(dir string) {
 }
 
 // Verify reads the whole repository, and returns an error if a backup is damaged or if WAL is
-// missing after the newest base backup. It returns the earlier gaps, which no new backup can mend.
+// missing from the start of the newest base backup on. It returns the earlier gaps, which no new
+// backup can mend.
 func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier []backups.Segment, err error) {
 	release := HoldFiles(ctx, reg, func(string) {})
 	defer release()
 	if err := errors.Join(r.verifyDatabase(ctx, reg), r.verifyFiles(ctx, reg)); err != nil {
 		return nil, err
 	}
-	p, err := r.findKept(ctx, time.Now(), reg)
+	return r.verifyArchive(ctx, reg)
+}
+
+// verifyArchive is the part of Verify that looks for missing WAL.
+func (r *Repository) verifyArchive(ctx context.Context, reg *registry.Client) (earlier []backups.Segment, err error) {
+	state, err := registry.RetryRead(ctx, reg.Backups.Get)
+	if err != nil {
+		return nil, err
+	}
+	now := time.Now()
+	p, err := r.findKept(ctx, now, reg)
 	if err != nil {
 		return nil, err
 	}
 	if len(p.Foreign) > 0 {
 		return nil, errors.New(backups.DescribeForeign(p.Foreign[0]))
+	}
+	if err := backups.CheckNewestHasWAL(p.Database.Backups, state.Runs[backups.Database], now); err != nil {
+		return nil, err
 	}
 	pg, err := r.host.Postgres()
 	if err != nil {

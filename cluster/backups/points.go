@@ -22,6 +22,9 @@ type BaseBackup struct {
 	Size   int64        `json:"size"`   // of the database
 	Stored int64        `json:"stored"` // bytes that it added to the repository
 	Node   string       `json:"node"`
+
+	// LacksWAL is set by MarkLackingWAL if no recovery can use the backup.
+	LacksWAL bool `json:"-"`
 }
 
 // fullEvery is how often a base backup is a full one.
@@ -78,10 +81,40 @@ var ErrNoBackup = errors.New("there is no backup for that time")
 // ErrWrongKey means that the key does not decrypt the repository.
 var ErrWrongKey = errors.New("the key in backup.key_file does not open the repository")
 
-// BaseFor returns the newest of the sorted backups from which recovery reaches a time on a branch.
+// MarkLackingWAL marks the base backups whose own WAL, from Start to Stop, is not all in the sorted
+// archive. pgBackRest lists a backup before that WAL is archived. The backups that the branch has
+// abandoned stay unmarked.
+func MarkLackingWAL(all []BaseBackup, b Branch, archive []Segment) []BaseBackup {
+	all, own := slices.Clone(all), b.Own(archive)
+	for i, base := range all {
+		_, end, hasGap := b.FirstGap(archive, base.Start)
+		if !hasGap && len(own) > 0 {
+			end = own[len(own)-1].End().LSN
+		}
+		all[i].LacksWAL = base.Stop.Timeline > b.Timeline || b.History.Contains(b.Timeline, base.Stop) && end < base.Stop.LSN
+	}
+	return all
+}
+
+// CheckNewestHasWAL fails if the newest of the sorted and marked backups lacks its WAL, unless the
+// run that took it still waits for the archive. run must be older than the list of the archive.
+func CheckNewestHasWAL(all []BaseBackup, run Run, now time.Time) error {
+	if len(all) == 0 {
+		return nil
+	}
+	newest := all[len(all)-1]
+	if !newest.LacksWAL || run.IsRunning(now) && newest.Ended.After(run.Began) {
+		return nil
+	}
+	return fmt.Errorf("the archive lacks the WAL of backup %s, so no restore can use it. "+
+		"Fix the archiving, and run 'understudy backup create'", newest.ID)
+}
+
+// BaseFor returns the newest of the sorted and marked backups from which recovery reaches a time on
+// a branch.
 func BaseFor(all []BaseBackup, b Branch, at time.Time) (BaseBackup, error) {
 	for _, base := range slices.Backward(all) {
-		if !base.Ended.After(at) && b.History.Contains(b.Timeline, base.Stop) {
+		if !base.LacksWAL && !base.Ended.After(at) && b.History.Contains(b.Timeline, base.Stop) {
 			return base, nil
 		}
 	}
@@ -90,6 +123,8 @@ func BaseFor(all []BaseBackup, b Branch, at time.Time) (BaseBackup, error) {
 		return BaseBackup{}, fmt.Errorf("%w: the repository has no backup of the database", ErrNoBackup)
 	case all[0].Ended.After(at):
 		return BaseBackup{}, fmt.Errorf("%w: the earliest time is %s", ErrNoBackup, all[0].Ended.In(at.Location()).Format(time.DateTime))
+	case slices.ContainsFunc(all, func(base BaseBackup) bool { return base.LacksWAL && !base.Ended.After(at) }):
+		return BaseBackup{}, fmt.Errorf("%w: the archive lacks the WAL of the backups before it", ErrNoBackup)
 	}
 	return BaseBackup{}, fmt.Errorf("%w: a restore or a partition has undone the backups before it", ErrNoBackup)
 }
