@@ -54,6 +54,8 @@ type Database struct {
 	Receiving wal.LSN
 	// IdleAt is set while a starting server waits for WAL and gets none. Its LSN is a lower bound.
 	IdleAt wal.Position
+	// StartupFiles changes while a promotion resets unlogged relations. Otherwise it means nothing.
+	StartupFiles uint32
 	// LowLimit names a setting that is lower than on the primary. Replay then needs a restart.
 	LowLimit string
 	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.

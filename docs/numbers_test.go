@@ -15,6 +15,7 @@ func TestNumbers(t *testing.T) {
 		{"explanation/failover.md", "for 1.8 TTL", "../handlerrunner/leasekeeper.go", "leaseFactor = 1.8"},
 		{"explanation/safety.md", "after a standby has been away for 2 s", "../handlerrunner/syncset.go", "dropAfter = 2 * time.Second"},
 		{"explanation/failover.md", "no WAL from the active node for 30 s", "../handlerrunner/follower.go", "missingWALAfter = 30 * time.Second"},
+		{"explanation/failover.md", "made no progress for 30 s", "../handlerrunner/promoter.go", "promoteTimeout = 30 * time.Second"},
 		{"explanation/failover.md", "reports progress, and 30 s longer", "../handlerrunner/promoter.go", "promoteTimeout = 30 * time.Second"},
 		{"explanation/failover.md", "has done nothing for 30 s", "../cluster/progress.go", "maxIdle = 30 * time.Second"},
 		{"explanation/failover.md", "replayed nothing for 10 minutes", "../cluster/progress.go", "maxSilence = 10 * time.Minute"},

@@ -237,7 +237,7 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 		}
 		onPoll()
 		if err := wait.Sleep(ctx, 50*time.Millisecond); err != nil {
-			return fmt.Errorf("wait for PostgreSQL to run as a standby: %w", err)
+			return fmt.Errorf("wait for PostgreSQL to run as a standby: %w", withCause(ctx, err))
 		}
 	}
 }

@@ -119,7 +119,7 @@ func (p *fakePG) KeepChanges(ctx context.Context, confirmed wal.LSN) error {
 		}
 		return p.h.elapse(ctx, p.slowSlots)
 	}
-	if err := p.h.elapse(ctx, 10*time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, 10*time.Millisecond+p.slowRelease); err != nil {
 		return err
 	}
 	p.h.w.mu.Lock()

@@ -38,11 +38,12 @@ var errNotStandby = errors.New("the server is not a standby")
 // guards it. Methods that a Handler calls under a lock do not wait, because waiting for a mutex
 // stops the clock of a synctest bubble.
 type fakePG struct {
-	slowDetach time.Duration // how long Detach takes
-	slowSlots  time.Duration // how long the logical slots of a promotion take
-	slowClone  time.Duration // how much longer than a second a clone takes
-	cloning    bool          // pg_basebackup streams WAL from the primary
-	cloneHangs bool          // the next clone receives nothing until its source restarts
+	slowDetach  time.Duration // how long Detach takes
+	slowSlots   time.Duration // how long the logical slots of a promotion take
+	slowRelease time.Duration // how long it takes to advance them
+	slowClone   time.Duration // how much longer than a second a clone takes
+	cloning     bool          // pg_basebackup streams WAL from the primary
+	cloneHangs  bool          // the next clone receives nothing until its source restarts
 
 	replay
 	quorums
@@ -231,6 +232,9 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 func (p *fakePG) Promote(ctx context.Context) (wal.Position, error) {
 	if p.h.w.sim == nil { // the simulator has waited already
 		if err := p.finishReplay(ctx); err != nil {
+			return wal.Position{}, err
+		}
+		if err := p.resetUnlogged(ctx); err != nil {
 			return wal.Position{}, err
 		}
 	}

@@ -29,6 +29,10 @@ type replay struct {
 
 	startTakes time.Duration // the crash recovery of the next start
 	readyAt    time.Time
+
+	unlogged   int  // relations that a promotion resets, one a second
+	reset      int  // how many of them it has reset
+	resetHangs bool // after the last one
 }
 
 func (r *replay) lagBy(d time.Duration) { r.backlog, r.replayBegan = d, time.Now() }
@@ -82,7 +86,7 @@ func (p *fakePG) observeReplay(db *cluster.Database) {
 	if p.damagedAt > 0 {
 		db.Replayed = wal.LSN(p.damagedAt * recordSize)
 	}
-	db.Lag = p.unreplayed
+	db.Lag, db.StartupFiles = p.unreplayed, uint32(p.reset)
 	db.ReplayBlocked = p.conflict || p.paused || p.needsStart
 	if p.needsStart {
 		db.LowLimit = "max_connections"
@@ -100,6 +104,15 @@ func (p *fakePG) finishReplay(ctx context.Context) error {
 	defer p.h.w.mu.Unlock()
 	p.promotesLater = err != nil && p.running
 	return err
+}
+
+// resetUnlogged is the second step of a promotion. Each promotion begins it again.
+func (p *fakePG) resetUnlogged(ctx context.Context) error {
+	began := time.Now()
+	return p.h.w.waitUntil(ctx, func() bool {
+		p.reset = min(p.unlogged, int(time.Since(began)/time.Second))
+		return p.reset == p.unlogged && !p.resetHangs
+	})
 }
 
 // promoteIfDue finishes a promotion whose caller has given up.

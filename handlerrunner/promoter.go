@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// promoteTimeout is how long a promotion may take after replay last advanced, or after its
-	// standbys were last worth waiting for.
+	// promoteTimeout is how long a promotion may take after replay or the reset of unlogged
+	// relations last advanced, or after its standbys were last worth waiting for.
 	promoteTimeout = 30 * time.Second
 	// hungAfter is how long a promotion may take to end after its timeout.
 	hungAfter = 5 * time.Second
@@ -68,10 +68,10 @@ func (p *promoter) promote(ctx context.Context) error {
 	go p.giveUpIfHung(ctx, ended)
 	err := p.open(ctx, view)
 	if close(ended); err != nil {
-		return fmt.Errorf("promote: %w", err)
+		return fmt.Errorf("promote: %w", withCause(ctx, err))
 	}
 	// Until a checkpoint, pg_rewind on other nodes would see the old timeline in pg_control.
-	return p.Postgres.Checkpoint(ctx)
+	return withCause(ctx, p.Postgres.Checkpoint(ctx))
 }
 
 // giveUpIfHung lets the lease run out if a promotion does not end with its context. A write to a

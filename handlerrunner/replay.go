@@ -2,6 +2,8 @@ package handlerrunner
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -14,16 +16,21 @@ import (
 type replayProgress struct {
 	mu       sync.Mutex
 	lsn      wal.LSN
+	files    uint32 // the last cluster.Database.StartupFiles
 	advanced time.Time
 }
 
-// observe reports whether replay has advanced since the last observation.
+// observe reports whether replay has advanced since the last observation. The reset of unlogged
+// relations, with which a promotion ends, restarts the time of withTimeout too.
 func (r *replayProgress) observe(db cluster.Database) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	advanced := db.Replayed > r.lsn
 	if advanced {
 		r.advanced = time.Now()
+	}
+	if db.StartupFiles != 0 && db.StartupFiles != r.files {
+		r.files, r.advanced = db.StartupFiles, time.Now()
 	}
 	// A server that crashes while it starts replays the same WAL again. That is no progress.
 	if advanced || db.Running == cluster.Yes {
@@ -53,15 +60,24 @@ func (r *replayProgress) restartTimeout() {
 }
 
 // withTimeout is like context.WithTimeout, but the time starts again whenever replay advances.
+// After the timeout, context.Cause names it.
 func (r *replayProgress) withTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
-		defer cancel()
+		defer cancel(fmt.Errorf("timed out after %s without progress", timeout))
 		for left := timeout; left > 0 && wait.Sleep(ctx, left) == nil; {
 			r.mu.Lock()
 			left = timeout - time.Since(r.advanced)
 			r.mu.Unlock()
 		}
 	}()
-	return ctx, cancel
+	return ctx, func() { cancel(nil) }
+}
+
+// withCause adds to an error why ctx has ended, if ctx.Err does not say so.
+func withCause(ctx context.Context, err error) error {
+	if cause := context.Cause(ctx); err != nil && !errors.Is(err, cause) && !errors.Is(cause, ctx.Err()) {
+		return fmt.Errorf("%w: %w", cause, err)
+	}
+	return err
 }

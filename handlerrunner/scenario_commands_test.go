@@ -319,6 +319,15 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.slowSlots, err = time.ParseDuration(args[0])
 		return err
 	},
+	"slow-release": func(_ *world, h *host, args []string) (err error) {
+		h.pg.slowRelease, err = time.ParseDuration(args[0])
+		return err
+	},
+	"unlogged": func(_ *world, h *host, args []string) (err error) {
+		h.pg.unlogged, err = strconv.Atoi(args[0])
+		h.pg.resetHangs = len(args) > 1 && args[1] == "hangs"
+		return err
+	},
 	"slow-detach": func(_ *world, h *host, args []string) (err error) {
 		h.pg.slowDetach, err = time.ParseDuration(args[0])
 		return err

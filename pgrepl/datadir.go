@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -21,6 +22,8 @@ import (
 type DataDir struct {
 	cfg  *Config
 	user *systemUser
+
+	slowPromotion atomic.Bool // Promote has waited for longer than replayConflictTimeout
 }
 
 // postmaster returns the PID of the server on the data directory, or 0. It verifies the PID in

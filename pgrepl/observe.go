@@ -58,6 +58,9 @@ func (m *Monitor) Observe(ctx context.Context) Observation {
 			o.IdleAt = wal.Position{Timeline: max(at.Timeline, newest), LSN: at.LSN}
 		}
 	}
+	if m.data.slowPromotion.Load() {
+		o.StartupFiles = m.data.startupFiles()
+	}
 	if o.ReplayPaused {
 		o.LowLimit = m.lowLimit(ctx)
 	}

@@ -192,6 +192,8 @@ type Observation struct {
 	// IdleAt is set while a starting server waits for WAL and gets none. It has the newest timeline
 	// that the server knows, and the start of its last segment.
 	IdleAt wal.Position `json:"idle_at,omitzero"`
+	// StartupFiles is DataDir.startupFiles during a slow promotion, and otherwise zero.
+	StartupFiles uint32 `json:"startup_files,omitempty"`
 
 	ReplayPaused   bool `json:"replay_paused"`
 	ReplayConflict bool `json:"replay_conflict"` // no WAL streams: replay waits for a query

@@ -179,6 +179,7 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	if asked == "false" {
 		return wal.Position{}, errors.New("the server did not accept the request")
 	}
+	defer r.data.slowPromotion.Store(false)
 	began := time.Now()
 	err = wait.Until(ctx, pollInterval, func() (bool, error) {
 		var standby bool
@@ -187,6 +188,7 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 		}
 		if time.Since(began) > replayConflictTimeout {
 			began = time.Now()
+			r.data.slowPromotion.Store(true)
 			return false, r.UnblockReplay(ctx, false) // the promotion itself ends a pause
 		}
 		return false, nil

@@ -3,8 +3,11 @@ package pgrepl
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"hash/crc32"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -54,4 +57,26 @@ func (s *Setup) unloggedFilesOfJobs(ctx context.Context, database string) (files
 		files = append(files, filepath.Join(s.cfg.DataDir, name))
 	}
 	return files
+}
+
+// mainFork matches the path of a relation's first file. The name of a WAL segment is longer.
+var mainFork = regexp.MustCompile(`/\d+/\d{1,10}$`)
+
+// startupFiles returns a checksum of the names of the relations that the startup process has open,
+// or zero. A promotion creates the main fork of each unlogged relation, and then syncs each one.
+// That may take minutes, and PostgreSQL reports no progress. The checksum changes meanwhile, but not
+// while the process hangs or looks for WAL.
+func (d *DataDir) startupFiles() (sum uint32) {
+	for pid, title := range d.children() {
+		if !strings.Contains(title, ": startup") {
+			continue
+		}
+		links, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
+		for _, link := range links {
+			if file, _ := os.Readlink(link); mainFork.MatchString(file) {
+				sum = crc32.Update(sum, crc32.IEEETable, []byte(file))
+			}
+		}
+	}
+	return sum
 }

@@ -1,0 +1,57 @@
+package pgrepl_test
+
+import (
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+	"time"
+)
+
+// A promotion shows progress from one unlogged relation to the next, and none while it hangs. The
+// init forks are pipes, so the copy of each one lasts until the test closes it.
+func TestPromotionShowsResetOfUnloggedRelations(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	_, b := newPair(t, "127.62.18.1", "127.62.18.2")
+	pipes := map[string]*os.File{}
+	for _, name := range []string{"900001", "900002"} {
+		file := filepath.Join(b.DataDir, "base", "1", name)
+		must(t, syscall.Mkfifo(file+"_init", 0o644))
+		must(t, os.Chmod(file+"_init", 0o644))
+		pipe, err := os.OpenFile(file+"_init", os.O_RDWR, 0)
+		must(t, err)
+		defer pipe.Close()
+		pipes[file] = pipe
+	}
+	_, err := b.Replication.Detach(ctx)
+	must(t, err)
+	promoted := make(chan error, 1)
+	go func() {
+		_, err := b.Replication.Promote(ctx)
+		promoted <- err
+	}()
+
+	var last uint32
+	for range len(pipes) {
+		var copying string
+		waitFor(t, "the next relation shows", func() bool {
+			for file := range pipes {
+				if _, err := os.Stat(file); err == nil {
+					copying = file
+				}
+			}
+			return copying != "" && b.Monitor.Observe(ctx).StartupFiles != 0
+		})
+		time.Sleep(100 * time.Millisecond)
+		now := b.Monitor.Observe(ctx).StartupFiles
+		time.Sleep(100 * time.Millisecond)
+		if again := b.Monitor.Observe(ctx).StartupFiles; now == last || again != now {
+			t.Errorf("StartupFiles was %d at the last relation, and is %d and then %d at this one", last, now, again)
+		}
+		last = now
+		must(t, pipes[copying].Close())
+		delete(pipes, copying)
+	}
+	must(t, <-promoted)
+}
