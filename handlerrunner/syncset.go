@@ -155,6 +155,9 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 			return err
 		}
 		s.applied = &appliedQuorum{Quorum: want, needsCheckpoint: view.Sync.K == 0 && want.K > 0}
+		if s.applied.needsCheckpoint && s.task.isRunning(cluster.Maintain) {
+			s.task.cancel() // the checkpoint needs the task, and releaseChanges may keep it for minutes
+		}
 		s.task.wake()
 	case step.Publish != nil:
 		if err := s.publish(ctx, view, *step.Publish); err != nil {
