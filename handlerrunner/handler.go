@@ -132,6 +132,7 @@ func (h *Handler) Run(ctx context.Context) error {
 	if h.Kind.HasDatabase() {
 		h.background.Go(func() { h.auto.watchFaults(ctx) })
 		h.background.Go(func() { h.eligibility.watchCollations(ctx) })
+		h.background.Go(func() { h.minority.keepRenewingDeadman(ctx) })
 	}
 	watching := make(chan error, 1)
 	go func() { watching <- h.Store.Watch(ctx, h.onView) }()
@@ -296,9 +297,12 @@ func (h *Handler) enter(d cluster.Decision) {
 	h.Journal.Write(cluster.EventState, epoch, fmt.Sprintf("%s is %s: %s", h.Node, d.To, d.Reason),
 		cluster.StateChange{From: from, To: d.To, Detail: d.Detail})
 	// This process now fences the node itself. Disarm last: the writes above may hang on the disk.
-	if d.To == cluster.Fenced {
+	switch {
+	case d.To == cluster.Fenced:
 		h.lease.beginFence()
-	} else if d.To != cluster.Promoting && d.To != cluster.Active {
+	case d.To == cluster.ActiveMinority:
+		h.minority.renewDeadman()
+	case d.To != cluster.Promoting && d.To != cluster.Active:
 		h.lease.disarmDeadman()
 	}
 }

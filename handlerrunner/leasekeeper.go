@@ -180,6 +180,16 @@ func (k *leaseKeeper) disarmDeadman() {
 	k.armDeadman(time.Time{})
 }
 
+// armDeadmanIf arms the dead man's switch without a lease. It calls needed under the lock, so that
+// it cannot undo the disarming that follows a change of state.
+func (k *leaseKeeper) armDeadmanIf(until time.Time, needed func() bool) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if needed() {
+		k.armDeadman(until)
+	}
+}
+
 // beginFence disarms the dead man's switch for the rest of this lease.
 func (k *leaseKeeper) beginFence() {
 	k.mu.Lock()

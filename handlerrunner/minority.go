@@ -11,6 +11,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 const (
@@ -19,6 +20,9 @@ const (
 	// minorityElectionRetry is the pause after one without a result. The nodes of a minority find
 	// out one after the other that they are cut off.
 	minorityElectionRetry = 300 * time.Millisecond
+	// minorityDeadman is how long a minority's node serves without handler-runner. No lease ends
+	// there, so it can be long enough for a restart.
+	minorityDeadman = 10 * time.Second
 )
 
 // minority runs a partition that is cut off from Consul's majority. Its nodes elect one of them
@@ -70,6 +74,21 @@ func (m *minority) setCandidate(candidate bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.candidate = candidate
+}
+
+// renewDeadman moves the dead man's switch ahead, if the node is in the state minority. Without
+// handler-runner, nothing else would fence the node when the partition heals.
+func (m *minority) renewDeadman() {
+	m.lease.armDeadmanIf(time.Now().Add(m.view.stretch(minorityDeadman)), func() bool {
+		return m.state.get().State == cluster.ActiveMinority
+	})
+}
+
+// keepRenewingDeadman runs beside the driver, which may wait a long time for a slow unit.
+func (m *minority) keepRenewingDeadman(ctx context.Context) {
+	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; pause = tick {
+		m.renewDeadman()
+	}
 }
 
 // answer implements Handler.MinorityVote.

@@ -25,8 +25,8 @@ const (
 // linger delays the exit after SIGTERM, because handler-runner may be stopping too. Nobody would
 // then fence the node. It returns in one of these cases:
 //
-//   - The switch is not armed. It has fired, the node is not active, or the cluster is paused.
-//   - handler-runner renews the lease, and has no job that could stop it.
+//   - The switch is not armed. It has fired, the node does not serve, or the cluster is paused.
+//   - handler-runner renews the switch, and has no job that could stop it.
 //   - The host shuts down. systemd then stops PostgreSQL cleanly, after the application.
 //
 // If the unit manager does not answer, linger waits until that kills this process.
