@@ -98,6 +98,7 @@ type Observation struct {
 	Verdict           Verdict // from consul-watcher; unknown if stale
 	MinorityElected   Tri     // the minority elected this node; No if it elected another
 	MinorityUndecided Tri     // it served a minority, and its writes may still be kept
+	JustObserved      bool    // PostgreSQL was a primary, or streamed, within the last few seconds
 }
 
 // DesiredRole returns the role that the node should have.
@@ -168,8 +169,12 @@ func (o Observation) mayStillBeCutOff() bool {
 
 // lostMinorityPrimary reports whether a node in state ActiveMinority runs no primary, and is not
 // about to promote. After a reboot it has that state from its disk, but has won no election.
+// A node that serves tolerates a short silence of its primary.
 func (o Observation) lostMinorityPrimary() bool {
-	return o.Primary != Yes && (o.Promotion == Yes || o.MinorityElected != Yes)
+	if o.Promotion == Yes {
+		return o.Primary == No || o.Primary == Unknown && !o.JustObserved
+	}
+	return o.Primary != Yes && o.MinorityElected != Yes
 }
 
 // needsRebuild reports whether streaming cannot bring the data directory up to date, and an active

@@ -263,6 +263,7 @@ func (h *Handler) observe(ctx context.Context) cluster.Observation {
 	o.OutsideUnit = h.db.outsidePID.Load() != 0
 	o.Reverted = cluster.IsRevertedPrimary(db, view.Sync.Floor)
 	o.MinorityElected = h.minority.observe(o.Verdict)
+	o.JustObserved = now.Sub(h.db.lastReplicated()) < view.Options(h.Node).Stretch(minoritySilence)
 	h.healer.forgetMinority(o)
 	o.Rebuilt = cluster.TriOf(h.rejoiner.isInconsistent(db))
 	o.AwaitsWAL, o.NeedsRecovery = h.stall.observe(now, db)

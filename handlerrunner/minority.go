@@ -23,6 +23,9 @@ const (
 	// minorityDeadman is how long a minority's node serves without handler-runner. No lease ends
 	// there, so it can be long enough for a restart.
 	minorityDeadman = 10 * time.Second
+	// minoritySilence is how long it serves while PostgreSQL's state is unknown. No session check
+	// ends that wait, as one does on the active node.
+	minoritySilence = 5 * time.Second
 )
 
 // minority runs a partition that is cut off from Consul's majority. Its nodes elect one of them
@@ -201,6 +204,15 @@ func (m *minority) elect(ctx context.Context) error {
 	if silent != nil && !serving {
 		return silent
 	}
+	find := func(name string) int {
+		return slices.IndexFunc(answers, func(a election.Answer) bool { return a.Node == name })
+	}
+	own := find(m.Node)
+	if own < 0 && silent != nil { // this node serves, and must not lose to its standby while PostgreSQL is slow
+		self := election.Answer{Node: m.Node, Verdict: cluster.Minority, Serving: true}
+		self.Partition = m.state.get().Minority
+		out = election.ElectInMinority(view, append(answers, self))
+	}
 	if out.Winner != "" || out.Majority != "" {
 		m.setElected(cluster.TriOf(out.Winner == m.Node))
 	}
@@ -210,10 +222,6 @@ func (m *minority) elect(ctx context.Context) error {
 	if out.Winner == m.Node {
 		return nil
 	}
-	find := func(name string) int {
-		return slices.IndexFunc(answers, func(a election.Answer) bool { return a.Node == name })
-	}
-	own := find(m.Node)
 	if own < 0 {
 		return silent // this node serves and cannot report its position, or it was removed
 	}

@@ -252,6 +252,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	},
 	"resume":          func(w *world, _ *host, _ []string) error { w.reg.view.Info.Paused = nil; return nil },
 	"freeze-postgres": func(_ *world, h *host, _ []string) error { h.pg.frozen = true; return nil },
+	"thaw-postgres":   func(_ *world, h *host, _ []string) error { h.pg.frozen = false; return nil },
 	"stop-postgres":   func(_ *world, h *host, _ []string) error { h.pg.stop(true); return nil },
 	"start-postgres":  func(_ *world, h *host, _ []string) error { h.pg.start(); return nil },
 	"pg_ctl-restart":  func(_ *world, h *host, _ []string) error { h.pg.restartByHand(); return nil },
