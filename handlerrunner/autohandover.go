@@ -32,6 +32,10 @@ type autoHandOver struct {
 	lock        *leaderLock
 	eligibility *eligibility
 	handOver    *handOver
+
+	// triedAt has the targets for which this node stepped down after a fault, and which have not
+	// opened since. They cannot report that try themselves. Only watchFaults uses it.
+	triedAt map[string]time.Time
 }
 
 // watchPreferred hands over to the preferred primary when that is due, until ctx ends. Standbys
@@ -97,6 +101,9 @@ func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node st
 func (a *autoHandOver) watchFaults(ctx context.Context) {
 	var watch election.FaultWatch
 	for wait.Sleep(ctx, unitsPeriod) == nil {
+		if l := a.view.get().Leader; l.Held && l.Ready {
+			delete(a.triedAt, l.Node)
+		}
 		var due []election.Fault
 		watch, due = watch.Next(a.observe(), unitsPeriod)
 		for _, fault := range due {
@@ -155,7 +162,11 @@ func (a *autoHandOver) describe(ctx context.Context, fault election.Fault) strin
 func (a *autoHandOver) leave(ctx context.Context, fault election.Fault, r request) {
 	try, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
-	if err := a.handOver.to(try, r); err != nil {
+	err := a.handOver.to(try, r)
+	if a.lock.mode() != cluster.MajorityMode {
+		a.triedAt[r.target] = time.Now()
+	}
+	if err != nil {
 		a.Log.Warn("the hand-over after a fault failed", "fault", r.why, "target", r.target, "error", err)
 		_ = wait.Sleep(ctx, steadyAfter)
 	}
@@ -165,11 +176,14 @@ func (a *autoHandOver) leave(ctx context.Context, fault election.Fault, r reques
 }
 
 // firstStandby returns the most preferred standby that can take over and is suitable, or "". One
-// with a warning or stale files comes last.
+// with a warning or stale files comes last. One that has failed to take over has had its try.
 func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.Report) bool) string {
 	view, db := a.view.get(), a.db.cached()
 	var withWarning string
 	for _, name := range election.ByPreference(view, a.otherManagers(view)) {
+		if time.Since(a.triedAt[name]) < failureMemory {
+			continue
+		}
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		r, err := a.handOver.checkTarget(try, view, db, name)
 		cancel()

@@ -115,7 +115,7 @@ func New(options Options) (*Handler, error) {
 	h.healer = &healer{Options: o, state: state, view: view, db: db, lease: lease, task: task,
 		eligibility: h.eligibility, lastWrites: h.lastWrites, handOver: h.handOver, progress: h.progress}
 	h.auto = &autoHandOver{Options: o, view: view, db: db, units: units,
-		lock: h.lock, eligibility: h.eligibility, handOver: h.handOver}
+		lock: h.lock, eligibility: h.eligibility, handOver: h.handOver, triedAt: map[string]time.Time{}}
 	h.events = &eventRecorder{Options: o, view: view, db: db, background: h.background, failingChecks: map[string]bool{}}
 	return h, nil
 }
