@@ -65,9 +65,13 @@ func (h *Handler) Active() (cluster.Node, bool) {
 	return view.Active()
 }
 
-// Report describes this node, with its timeline history from postgres-helper.
+// Report describes this node, with its timeline history from postgres-helper. A standby that
+// streams also says whether it could take the lock.
 func (h *Handler) Report(ctx context.Context) cluster.Report {
 	r := h.ReportWithoutHistory()
+	if r.State == cluster.Standby && r.Streaming {
+		r.LockProblem = h.lock.problem(ctx)
+	}
 	if r.Position.Timeline > 0 {
 		if history, err := h.Postgres.History(ctx, r.Position.Timeline); err == nil {
 			r.History = history

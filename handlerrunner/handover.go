@@ -35,6 +35,10 @@ const (
 // errNoConsul ends a hand-over before it has stopped PostgreSQL, so the caller may repeat it.
 var errNoConsul = errors.New("Consul is unavailable")
 
+// errCannotLock refuses a target. The caller may repeat the hand-over: a healthy target needs a
+// moment after its restart, or after Consul has elected a leader.
+var errCannotLock = errors.New("cannot take the leader lock")
+
 // request asks the driver for a hand-over or a forced election.
 type request struct {
 	target    string // empty: the best standby
@@ -106,11 +110,11 @@ func (h *handOver) to(ctx context.Context, r request) error {
 	return nil
 }
 
-// retryWithoutConsul repeats do for as long as Consul may need to elect a leader. The driver cannot
-// wait that long itself, because it watches the lease.
+// retryWithoutConsul repeats do for as long as Consul may need to elect a leader, and the target to
+// notice. The driver cannot wait that long itself, because it watches the lease.
 func retryWithoutConsul(ctx context.Context, do func() error) error {
 	const electionTime = 8 * time.Second
-	noConsul := func(err error) bool { return errors.Is(err, errNoConsul) }
+	noConsul := func(err error) bool { return errors.Is(err, errNoConsul) || errors.Is(err, errCannotLock) }
 	return wait.RetryIf(ctx, consulRetry, electionTime, noConsul, do)
 }
 

@@ -92,6 +92,9 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if r.NotReady != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, r.NotReady)
 	}
+	if r.LockProblem != "" {
+		return r, fmt.Errorf("%s %w: %s; see 'understudy cluster nodes list'", target, errCannotLock, r.LockProblem)
+	}
 	if problem := h.worseThanHere(r); problem != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
 	}

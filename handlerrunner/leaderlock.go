@@ -21,6 +21,25 @@ type leaderLock struct {
 
 func (l *leaderLock) ttl() time.Duration { return sessionTTL(l.view.get(), l.Node) }
 
+// problem returns why acquire would fail now, or "". A slow agent is no problem, and must not hold
+// up a report. If it stays silent, the watch fails.
+func (l *leaderLock) problem(ctx context.Context) string {
+	const agentTimeout = 100 * time.Millisecond
+	const noConsul = "it does not reach Consul"
+	if l.view.status().Fresh != cluster.Yes {
+		return noConsul
+	}
+	ctx, cancel := context.WithTimeout(ctx, agentTimeout)
+	defer cancel()
+	switch err := l.Locks.CheckHealth(ctx); {
+	case errors.Is(err, ErrCheckFailing):
+		return "a check of its database fails, or its check-runner is down"
+	case err != nil && ctx.Err() == nil:
+		return noConsul
+	}
+	return ""
+}
+
 // acquire takes the lock for a new epoch. It saves the epoch, so that the node tries it only once.
 func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, error) {
 	if err := l.Locks.CheckHealth(ctx); err != nil {
