@@ -56,6 +56,7 @@ check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?=
 
 test: PURPOSES := test $(if $(filter ./...,$(PACKAGES)),browser)
 test: build vet ## all tests but those of "make e2e", and 2,000 seeds each of 3 and 5 nodes; PACKAGES=./node/... selects packages
+	@packaging/setup $(PURPOSES) # after "make build test", the target setup has run without them
 	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
 	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended
