@@ -76,8 +76,9 @@ func (r *replayProgress) withTimeout(ctx context.Context, timeout time.Duration)
 
 // withCause adds to an error why ctx has ended, if ctx.Err does not say so.
 func withCause(ctx context.Context, err error) error {
-	if cause := context.Cause(ctx); err != nil && !errors.Is(err, cause) && !errors.Is(cause, ctx.Err()) {
-		return fmt.Errorf("%w: %w", cause, err)
+	cause := context.Cause(ctx)
+	if err == nil || cause == nil || errors.Is(err, cause) || errors.Is(cause, ctx.Err()) {
+		return err
 	}
-	return err
+	return fmt.Errorf("%w: %w", cause, err)
 }
