@@ -376,3 +376,13 @@ func TestACheckWithoutAResultBlamesCheckRunner(t *testing.T) {
 		}
 	}
 }
+
+func TestLostStateNamesElectionsOnlyForAManager(t *testing.T) {
+	for i, n := range healthy().Nodes {
+		s := healthy()
+		s.Nodes[i].Report.Vitals.StateLost = true
+		if text := Alarms(s)[0].Text; strings.Contains(text, "election") != (n.Kind == cluster.Manager) {
+			t.Errorf("%s: %s", n.Kind, text)
+		}
+	}
+}

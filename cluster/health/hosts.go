@@ -44,8 +44,12 @@ func (j *judge) host(n Node) {
 	}
 	v := n.Report.Vitals
 	if v.StateLost {
+		effect := ""
+		if n.Kind == cluster.Manager {
+			effect = ", so it answers no election"
+		}
 		j.add(Disk, n.Name, Critical, "See \"A host has lost its state\" in docs/guides/troubleshooting.md.",
-			"%s has lost its state in /var/lib/understudy; a manager then answers no election", n.Name)
+			"%s has lost its state in /var/lib/understudy%s", n.Name, effect)
 	}
 	// Only the database's disk causes a failover. For any other, an operator must act.
 	if i := slices.IndexFunc(v.Disks, cluster.Disk.IsFull); i >= 0 && n.Name == j.active {
