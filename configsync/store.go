@@ -122,15 +122,18 @@ func (s *Store) Newer(_ context.Context, theirs Revisions) (newer []cluster.Conf
 	return newer, nil
 }
 
-// Inspect returns an error for each path that the Store would refuse to read. It changes nothing.
+// Inspect returns an error for each path that the Store would refuse to read. Paths that fail for
+// the same folder share one error. Inspect changes nothing.
 func (s *Store) Inspect(mustExist bool) (problems []error) {
+	seen := map[string]bool{}
 	for _, p := range s.paths {
 		p.tree.accounts = newAccounts(s.admin)
 		have, err := p.tree.read()
 		if err == nil && mustExist && len(have) == 0 {
 			err = fmt.Errorf("%s does not exist; create it, or remove it from understudy.yaml", p.tree.path)
 		}
-		if err != nil {
+		if err != nil && !seen[err.Error()] {
+			seen[err.Error()] = true
 			problems = append(problems, fmt.Errorf("config: %w", err))
 		}
 	}
