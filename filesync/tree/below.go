@@ -19,7 +19,7 @@ func OpenBelow(trusted, dir string, perm fs.FileMode) (*Dir, error) {
 		return nil, err
 	}
 	if err := os.MkdirAll(trusted, perm); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("the directory %s is missing, and cannot be created: %w", trusted, err)
 	}
 	top, err := Open(trusted)
 	if err != nil {
