@@ -45,7 +45,11 @@ func (h *handOver) check(ctx context.Context, r request) error {
 		_, err := h.checkTarget(ctx, view, db, r.target)
 		return err
 	}
-	return h.checkAnyTarget(ctx, view, db)
+	err = h.checkAnyTarget(ctx, view, db)
+	if !r.stoppedBy.IsZero() && errors.Is(err, errCannotLock) {
+		return nil // the host stops anyway, and has no time to ask again
+	}
+	return err
 }
 
 // checkAnyTarget returns nil if some standby can take over. It asks all at once, because a silent
@@ -92,19 +96,18 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if r.NotReady != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, r.NotReady)
 	}
-	if r.LockProblem != "" {
-		return r, fmt.Errorf("%s %w: %s; see 'understudy cluster nodes list'", target, errCannotLock, r.LockProblem)
-	}
 	if problem := h.worseThanHere(r); problem != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
 	}
 	replaysInTime := r.LagBytes == nil || *r.LagBytes <= election.MaxUnreplayed
-	for _, s := range db.Standbys {
-		if s.Name == target && replaysInTime && s.Flushed+caughtUpLag >= db.Position.LSN {
-			return r, nil
-		}
+	caughtUp := func(s cluster.Downstream) bool { return s.Name == target && s.Flushed+caughtUpLag >= db.Position.LSN }
+	if !replaysInTime || !slices.ContainsFunc(db.Standbys, caughtUp) {
+		return r, fmt.Errorf("%s is too far behind %s to take over; see LAG in 'understudy cluster nodes list'", target, h.Node)
 	}
-	return r, fmt.Errorf("%s is too far behind %s to take over; see LAG in 'understudy cluster nodes list'", target, h.Node)
+	if r.LockProblem != "" { // last, so that errCannotLock means that nothing else is wrong
+		return r, fmt.Errorf("%s %w: %s; see 'understudy cluster nodes list'", target, errCannotLock, r.LockProblem)
+	}
+	return r, nil
 }
 
 // worseThanHere names a part of the application that works on this node and not on the reporting
