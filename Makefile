@@ -125,7 +125,8 @@ vet: ## gofmt, go vet, and the linters of .golangci.yml
 	@packaging/setup lint
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { gofmt -l $$(git ls-files '*.go'); echo 'gofmt is not satisfied'; exit 1; }
 	$(GO) vet $(PACKAGES)
-	$(BIN)/golangci-lint run $(PACKAGES)
+	@# The cache holds absolute paths. The exceptions would not match those of another checkout.
+	GOLANGCI_LINT_CACHE=$(BIN)/lint-cache$(CURDIR) $(BIN)/golangci-lint run $(PACKAGES)
 
 rigs: build
 	@$(BUILD) -o $(BIN)/understudy-test ./test/understudy-test
