@@ -140,8 +140,8 @@ type Succession struct {
 	Old, New []byte // PEM
 	Key      []byte // of New, PEM
 	Begun    bool   // this node already trusts both
-	// Unsure means that New may be the old CA. A manager that has switched to the new CA looks like one
-	// that joined before the switch: both have two CAs, and the key of the first only.
+	// Unsure means that New may be the old CA. A manager that has switched to the new CA looks like
+	// one that joined before the switch: both have two CAs, and the key of the first only.
 	Unsure bool
 }
 

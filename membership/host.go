@@ -100,8 +100,9 @@ func checkName(unit string, d services.Definition) error {
 	return fmt.Errorf("understudy can neither start nor stop %s, because that is an alias; write %s in understudy.yaml", unit, d.Name)
 }
 
-// checkSockets refuses a unit that needs a socket without a service. 'systemctl disable' causes that
-// if the socket names the unit by an alias. The socket runs on, so only the next boot would show it.
+// checkSockets refuses a unit that needs a socket without a service. 'systemctl disable' causes
+// that if the socket names the unit by an alias. The socket runs on, so only the next boot would
+// show it.
 func checkSockets(ctx context.Context, define func(context.Context, string) (services.Definition, error),
 	unit string, d services.Definition) error {
 	for _, needed := range d.Needs {

@@ -64,8 +64,8 @@ var mainFork = regexp.MustCompile(`/\d+/\d{1,10}$`)
 
 // startupFiles returns a checksum of the names of the relations that the startup process has open,
 // or zero. A promotion creates the main fork of each unlogged relation, and then syncs each one.
-// That may take minutes, and PostgreSQL reports no progress. The checksum changes meanwhile, but not
-// while the process hangs or looks for WAL.
+// That may take minutes, and PostgreSQL reports no progress. The checksum changes meanwhile, but
+// not while the process hangs or looks for WAL.
 func (d *DataDir) startupFiles() (sum uint32) {
 	for pid, title := range d.children() {
 		if !strings.Contains(title, ": startup") {

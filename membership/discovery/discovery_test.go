@@ -48,7 +48,8 @@ func TestMain(m *testing.M) {
 
 var multicast = &net.UDPAddr{IP: net.IPv4(224, 0, 0, 251), Port: 5353}
 
-// send sends packets from one of this host's addresses. Linux multicasts on that address's interface.
+// send sends packets from one of this host's addresses. Linux multicasts on that address's
+// interface.
 func send(t *testing.T, from string, to *net.UDPAddr, packets ...[]byte) *net.UDPConn {
 	t.Helper()
 	conn, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(from)})
