@@ -117,7 +117,7 @@ func judgeSteadyRole(self string, v cluster.View, r Role) finding {
 	case r.Primary == cluster.Yes && v.Elected.Node == self:
 		return finding{transient, fmt.Sprintf("primary, timeline %d, but without the leader lock", r.Timeline)}
 	case r.Primary == cluster.Yes:
-		return finding{bad, "primary, but the active node is " + orNobody(active)}
+		return finding{bad, "primary, but the active node is " + cmp.Or(active, "nobody")}
 	case holdsLock && v.Leader.Ready:
 		return finding{bad, "standby, but this is the active node"}
 	case holdsLock:
@@ -136,10 +136,7 @@ const replayPaused = "replay is paused, by pg_wal_replay_pause() or because a li
 // judgeStandby checks that a standby streams from the right node and keeps up.
 func judgeStandby(v cluster.View, r Role) finding {
 	from := nodeAt(v, r.UpstreamHost)
-	expected := v.Leader.Node
-	if expected == "" {
-		expected = v.Elected.Node
-	}
+	expected := cmp.Or(v.Leader.Node, v.Elected.Node)
 	switch {
 	case r.ReplayPaused:
 		return finding{bad, replayPaused}
@@ -155,13 +152,6 @@ func judgeStandby(v cluster.View, r Role) finding {
 		return finding{transient, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here", cluster.FormatBytes(r.LagBytes), from)}
 	}
 	return finding{good, fmt.Sprintf("streaming from %s, timeline %d", from, r.Timeline)}
-}
-
-func orNobody(node string) string {
-	if node == "" {
-		return "nobody"
-	}
-	return node
 }
 
 // nodeAt returns the name of the member with the address host, or host if there is none.
