@@ -127,6 +127,9 @@ func TestPinnedSettingsDoNotHideThoseOfTheCluster(t *testing.T) {
 	if n.Settings.CheckShared(ctxOf(t), cluster.Options{"timezone": `<A\'B>1`}) == nil {
 		t.Error("a value with a backslash passes")
 	}
+	if _, err := n.Settings.ApplyShared(ctxOf(t), cluster.Options{"work_mem": "64", "temp_file_limit": "0"}); err != nil {
+		t.Errorf("with little memory and no temporary files: %v", err)
+	}
 }
 
 // The client encodings of these databases cannot hold their text.

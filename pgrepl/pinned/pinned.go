@@ -37,6 +37,9 @@ var formats = map[string]string{
 // Parameters returns the startup parameters of a session. Those in own take precedence.
 func Parameters(own map[string]string) map[string]string {
 	all := maps.Clone(statements)
+	// With less, our own queries need temporary files, which temp_file_limit may forbid. Env leaves
+	// it alone: the load of a dump may need more.
+	all["work_mem"] = "4MB"
 	maps.Copy(all, formats)
 	maps.Copy(all, own)
 	return all
