@@ -22,6 +22,8 @@ import (
 // limitsFile.
 func (c *Config) sharedFile() string { return filepath.Join(c.confDir(), "understudy.every-node.conf") }
 
+func sharedLine(name, value string) string { return name + " = " + confQuote(value) + "\n" }
+
 // Only settings for tuning and logging may be shared. Whoever can write to Consul must not be able
 // to run code as PostgreSQL, to break replication, or to change what queries mean.
 var (
@@ -33,14 +35,20 @@ var (
 )
 
 // CheckShared returns an error unless the cluster may share these settings, and a server on this
-// host can start with them. It needs no running server.
+// host can start with them. It needs no running server. A limit that is shared already may stay too
+// low, because RaiseLimits overrides it.
 func (s *Settings) CheckShared(ctx context.Context, settings cluster.Options) error {
 	control, err := s.data.ControlData(ctx)
 	if err != nil {
 		return err
 	}
+	shared, err := s.user.readOptional(s.cfg.sharedFile())
+	if err != nil {
+		return err
+	}
 	for name, now := range control.limits {
-		if n, err := strconv.Atoi(settings[name]); err == nil && n < now {
+		isChanged := !strings.Contains(shared, "\n"+sharedLine(name, settings[name]))
+		if n, err := strconv.Atoi(settings[name]); err == nil && n < now && isChanged {
 			return fmt.Errorf("%s cannot be lowered from %d: a standby needs at least the value of its primary", name, now)
 		}
 	}
@@ -71,6 +79,7 @@ func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) erro
 	dir := filepath.Join(filepath.Dir(s.cfg.DataDir), ".understudy-trial-"+rand.Text())
 	defer s.user.removeAll(dir)
 	if err := errors.Join(s.user.makeDir(dir, 0o700), s.user.makeDir(dir+"/pg_notify", 0o700), s.user.makeDir(dir+"/global", 0o700),
+		s.user.makeDir(dir+"/pg_dynshmem", 0o700),
 		s.user.writeFile(dir+"/PG_VERSION", string(version), 0o600), s.user.writeFile(dir+"/postgresql.conf", trialConf, 0o600),
 		s.user.writeFile(dir+"/global/pg_control", string(control), 0o600)); err != nil {
 		return err
@@ -151,7 +160,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) error {
 	text := ""
 	for _, name := range slices.Sorted(maps.Keys(settings)) {
-		text += fmt.Sprintf("%s = %s\n", name, confQuote(settings[name]))
+		text += sharedLine(name, settings[name])
 	}
 	old, err := s.user.readOptional(s.cfg.sharedFile())
 	if text != "" || old != "" {

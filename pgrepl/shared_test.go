@@ -25,6 +25,7 @@ func TestTrialKnowsTheSegmentSize(t *testing.T) {
 	try("max_wal_size", "16", false)
 	try("min_wal_size", "4", false)
 	try("max_wal_size", "32MB", true)
+	try("dynamic_shared_memory_type", "mmap", true)
 
 	owner, err := command.As(n.Instance.SystemUser)
 	must(t, err)
@@ -33,6 +34,27 @@ func TestTrialKnowsTheSegmentSize(t *testing.T) {
 	must(t, err)
 	try("max_wal_size", "100MB", false)
 	try("work_mem", "8MB", true) // although the default of min_wal_size is too low now
+}
+
+// pg_control has more than the cluster's value after ALTER SYSTEM on a primary.
+func TestOnlyAChangedLimitCountsAsLowered(t *testing.T) {
+	t.Parallel()
+	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), ctxOf(t)
+	before := n.query(t, "show max_connections")
+	_, err := n.Settings.ApplyShared(ctx, cluster.Options{"max_connections": "11"})
+	must(t, err)
+	changed := cluster.Options{"max_connections": "11", "work_mem": "8MB"}
+	must(t, n.Settings.CheckShared(ctx, changed))
+	_, err = n.Settings.ApplyShared(ctx, changed)
+	must(t, err)
+	const next = "select setting from pg_file_settings where name = 'max_connections' order by seqno desc limit 1"
+	if got := n.query(t, next); got != before {
+		t.Errorf("the next start has max_connections = %s, want %s", got, before)
+	}
+	err = n.Settings.CheckShared(ctx, cluster.Options{"max_connections": "10"})
+	if err == nil || !strings.Contains(err.Error(), "cannot be lowered") {
+		t.Errorf("a lower value: %v", err)
+	}
 }
 
 // Such a file blocks every rewind and clone from this node.
