@@ -207,12 +207,25 @@ type content struct {
 	hadArrived        bool      // it came between the listing before and the time
 	byCtime           bool      // a ctime shows that, not only an mtime
 	mayHaveMoved      bool      // it may have had another name at the time
+	predatesBefore    bool      // it is a version, and older than the content of the listing before
+	wasUpdated        bool      // a node that keeps it replaced the name between that listing and the time
 	gone              bool      // a node had replaced it by the time
 	goneSinceBefore   bool      // it did so after the listing before
 	replacedLater     time.Time // when a node first replaced it after the time; zero: none did
 }
 
 func (c *content) isSeenLater() bool { return c.inAfter || !c.replacedLater.IsZero() }
+
+// mayBeOutdated reports whether a version may be from a node that was offline since before the
+// earlier listing. That node dates it by the last change that it has missed, not by the first. An
+// old file from mv or cp -p looks the same, but then the node also keeps what that file replaced.
+func (c *content) mayBeOutdated() bool { return c.predatesBefore && !c.inBefore && !c.wasUpdated }
+
+// nodeFile is a name on one node.
+type nodeFile struct {
+	node string
+	name cluster.FilePath
+}
 
 // contentsOf gathers the contents of each name. A content has the mode and the owner of its first
 // source, unless a ctime shows that the later listing has those of the time.
@@ -246,6 +259,12 @@ func contentsOf(at time.Time, before, after Listing, versions Versions) map[clus
 			c.Mode, c.Owner = f.Mode, f.Owner
 		}
 	}
+	earlier, updated := byPath(before.Files), map[nodeFile]bool{}
+	for _, v := range versions.Kept {
+		if !v.Local && isBetween(v.Replaced) {
+			updated[nodeFile{v.Node, v.Path}] = true
+		}
+	}
 	for _, v := range versions.Kept {
 		switch {
 		case v.Local, v.Touched:
@@ -256,6 +275,8 @@ func contentsOf(at time.Time, before, after Listing, versions Versions) map[clus
 		case mayBeMissed(v, after):
 			c := note(v)
 			c.hadArrived = c.hadArrived || isBetween(arrived(v))
+			c.predatesBefore = predates(v, earlier[v.Path], at)
+			c.wasUpdated = c.wasUpdated || updated[nodeFile{v.Node, v.Path}]
 			if c.replacedLater.IsZero() || v.Replaced.Before(c.replacedLater) {
 				c.replacedLater = v.Replaced
 			}
@@ -267,6 +288,12 @@ func contentsOf(at time.Time, before, after Listing, versions Versions) map[clus
 // arrived estimates when a file got its name. mv and cp -p preserve an mtime, so a ctime is better
 // where there is one.
 func arrived(f cluster.FileVersion) time.Time { return cmp.Or(f.Changed, f.Written) }
+
+// predates reports whether a version was written before a listed file got its name, and that
+// file had its name by a time.
+func predates(v, listed cluster.FileVersion, at time.Time) bool {
+	return !listed.Mode.IsDir() && v.Written.Before(arrived(listed)) && !arrived(listed).After(at)
+}
 
 // mayHaveMoved reports whether a directory above a name may have been renamed after a time. That
 // changes the ctimes of the directory and of its parent, but not those of its files. A synced
@@ -312,11 +339,13 @@ func compareContents(a, b *content) int {
 func (c *content) rank() int {
 	switch {
 	case c.isLater:
-		return 4
+		return 5
 	case c.gone && !c.replacedLater.IsZero():
-		return 3
+		return 4
 	case c.inAfter && !c.gone && (c.inBefore || c.byCtime):
 		return 0
+	case c.mayBeOutdated():
+		return 3
 	case !c.replacedLater.IsZero():
 		return 1
 	}

@@ -55,6 +55,7 @@ func TestFilesAt(t *testing.T) {
 	touched.Size, touched.Touched = 0, true
 	local := a(12, 15)
 	local.Local = true
+	onB := func(f cluster.FileVersion) cluster.FileVersion { f.Node = "b"; return f }
 	// The backups are from the minutes 10 and 30, and the restore goes to minute 20. /f is a folder.
 	// The second backup has ended by minute 200. The names in doubt follow the question mark.
 	for name, c := range map[string]struct {
@@ -111,6 +112,17 @@ func TestFilesAt(t *testing.T) {
 		"late, and the ctime shows it":   {files{a(1, 0)}, files{changed(a(15, 0), 15)}, files{a(1, 28)}, "/f/a@15 ? /f/a"},
 		"late, and a backup shows it":    {files{a(5, 0)}, files{a(5, 0)}, files{a(1, 28)}, "/f/a@5"},
 		"late, and a version shows it":   {files{a(5, 0)}, files{a(15, 0)}, files{a(1, 5), a(5, 15), a(1, 28)}, "/f/a@15"},
+
+		"b was off since before the backup": {files{a(5, 0)}, files{a(25, 0)}, files{onB(a(1, 25))}, "/f/a@5 ? /f/a"},
+		"the same, and it missed a cp -p":   {files{changed(a(1, 0), 8)}, files{a(25, 0)}, files{onB(a(5, 25))}, "/f/a@1 ? /f/a"},
+		"the same, and another was online":  {files{a(5, 0)}, files{a(25, 0)}, files{onB(a(1, 25)), a(5, 26)}, "/f/a@5"},
+		"the same, with one more change":    {files{a(5, 0)}, files{a(25, 0)}, files{onB(a(1, 25)), a(5, 15), a(15, 26)}, "/f/a@15"},
+		"b saw an older file arrive":        {files{a(5, 0)}, files{a(25, 0)}, files{onB(a(5, 15)), onB(a(1, 25))}, "/f/a@1 ? /f/a"},
+		"the same, after an outage":         {files{a(5, 0)}, files{a(25, 0)}, files{onB(a(3, 15)), onB(a(1, 25))}, "/f/a@1 ? /f/a"},
+		"the same, but too late":            {files{a(5, 0)}, files{a(28, 0)}, files{onB(a(3, 25)), onB(a(1, 28))}, "/f/a@5 ? /f/a"},
+		"another saw an older file arrive":  {files{a(5, 0)}, files{a(25, 0)}, files{a(5, 15), onB(a(1, 25))}, "/f/a@1 ? /f/a"},
+		"the backup read a later cp -p":     {files{changed(a(5, 0), 21)}, files{a(25, 0)}, files{onB(a(1, 21))}, "/f/a@1 ? /f/a"},
+		"written before the backup, moved":  {files{a(5, 0)}, files{a(25, 0)}, files{onB(a(9, 25))}, "/f/a@9 ? /f/a"},
 
 		"renamed before":          {files{a(1, 0)}, files{changed(file("/f/b", 1, 0), 15)}, files{a(1, 15)}, "/f/b@1"},
 		"renamed after, or cp -p": {files{a(1, 0)}, files{changed(file("/f/b", 1, 0), 25)}, files{a(1, 25)}, "/f/a@1 /f/b@1 ? /f/b"},
