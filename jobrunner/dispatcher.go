@@ -134,7 +134,7 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 	if jobs.IsHeld(*d.view.Load(), time.Now(), *d.lease.until.Load(), d.lease.former) {
 		return errors.New("new attempts are held")
 	}
-	f := &follower{dispatcher: d, job: job, giveUp: time.Now().Add(declared.Timeout + giveUpAfter), have: jobs.Follow{Progress: record.Progress.Checksum()}}
+	f := &follower{dispatcher: d, job: job, have: jobs.Follow{Progress: record.Progress.Checksum()}}
 	var err error
 	if f.node, f.clock, err = d.nodes.take(declared, d.self); err != nil {
 		return err
@@ -143,6 +143,7 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 	if f.token, err = d.queue.Begin(ctx, job.ID, f.node.Name); err != nil {
 		return err
 	}
+	f.giveUp = time.Now().Add(declared.Timeout + giveUpAfter) // only now: the commit may have waited for a standby
 	order := f.renewal()
 	order.Start = &jobs.Start{ID: job.ID, Number: len(record.Attempts) + 1, Parameters: job.Parameters, Progress: record.Progress}
 	if _, err := f.send(ctx, order); api.IsUndelivered(err) {

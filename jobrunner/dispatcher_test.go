@@ -323,6 +323,40 @@ func TestJobWaitsForAValidConfiguration(t *testing.T) {
 	}
 }
 
+// renewedExecutor ends an attempt with success when its lease has been granted three times.
+type renewedExecutor struct{ grants atomic.Int32 }
+
+func (e *renewedExecutor) Attempt(ctx context.Context, o jobs.Order) (r jobs.Reply, err error) {
+	switch {
+	case o.Until != 0:
+		e.grants.Add(1)
+	case o.Follow != nil:
+		r.Result.Outcome = jobs.Success
+		err = wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return e.grants.Load() >= 3, nil })
+	}
+	r.Clock = time.Hour
+	return r, err
+}
+
+// The commit of a new attempt can wait for a standby. That takes nothing from the job's time.
+func TestTimeoutBeginsAfterTheCommit(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.15.124", "true", false)
+	n.useExecutor(t, &renewedExecutor{})
+	d, declared := n.newTerm(t.Context(), t), n.host.Config.Jobs[0]
+	declared.Timeout = 4*time.Second - giveUpAfter // the renewals end after 4 s
+	execute(t, n.db, "create function slow() returns trigger language plpgsql as 'begin perform pg_sleep(4); return new; end'; "+
+		"create trigger slow before insert on understudy_jobs.attempts for each row execute function slow()")
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	id, err := d.queue.Enqueue(ctx, jobs.Request{Name: "import"})
+	must(t, err)
+	must(t, d.start(ctx, queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }}, declared, queue.Record{}))
+	if job, err := d.queue.Job(ctx, id); err != nil || len(job.Attempts) != 1 || job.Attempts[0].Outcome != jobs.Success {
+		t.Errorf("got %+v, %v", job, err)
+	}
+}
+
 // A database in SQL_ASCII stores any bytes. One job that is not UTF-8 would fail every fetch.
 func TestEnqueueRefusesInvalidUTF8(t *testing.T) {
 	t.Parallel()
