@@ -143,6 +143,8 @@ func (j *job) backUpPresent(ctx context.Context) error {
 		j.Show.Note("warning: " + cluster.OneLine(err.Error()))
 		j.Show.Note("warning: the backups may lack the present state, so another restore cannot undo this one. " +
 			"Keep " + j.kept().Database + " and " + j.kept().Files)
+		j.Show.Note("warning: if another node was active last, the latest commits may end up only in its " +
+			"DATADIR.old-TIME. Move that directory elsewhere if you need them, or later clones delete it")
 	}
 	return ctx.Err()
 }

@@ -97,7 +97,7 @@ func TestUndoWithoutTheLastCommits(t *testing.T) {
 	t.Parallel()
 	ctx, h := t.Context(), newStandby(t, "127.71.14.3")
 	must(t, (&job{Host: h}).backUpPresent(ctx)) // backups are off
-	if said := h.Show.(*notes).text; !strings.Contains(said, "cannot undo this one") {
+	if said := h.Show.(*notes).text; !strings.Contains(said, "cannot undo this one") || !strings.Contains(said, "DATADIR.old-TIME") {
 		t.Errorf("the restore says %q", said)
 	}
 
