@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -32,6 +33,7 @@ type job struct {
 	noVersion    bool       // there was no room to keep the data of Old
 
 	temp  string    // the new file, until it has its name
+	made  tree.ID   // of that file, if it is a regular one
 	kept  []string  // versions
 	seen  tree.Info // what checkCurrent found under the name
 	aside string    // the new name of that directory, if it had to make way
@@ -131,7 +133,14 @@ func (j *job) createTemp() error {
 		return err
 	}
 	j.temp = j.session.tempName(j.New.Name)
-	err := j.root.Create(j.temp, j.meta(), j.fetch)
+	err := j.root.Create(j.temp, j.meta(), func(file *os.File) error {
+		info, err := tree.StatFile(file)
+		if err != nil {
+			return err
+		}
+		j.made = info.ID
+		return j.fetch(file)
+	})
 	if err != nil {
 		j.removeTemp() // at once: the other files may need the room
 	}
@@ -298,10 +307,16 @@ func (j *job) changeDisk() error {
 	}
 	info, stamp, _ := j.session.stat(j.root, j.New.Name)
 	j.New.Stamp, j.New.Inode, j.New.Unknown = stamp, info.ID.Inode, j.owner.unknown
-	if stamp == 0 || info.Size != j.New.Size || !j.isStoredTime(info.ModTime) {
+	if stamp == 0 || j.isOtherFile(info) || info.Size != j.New.Size || !j.isStoredTime(info.ModTime) {
 		j.New.Stamp = unknownStamp // somebody has changed the file already
 	}
 	return nil
+}
+
+// isOtherFile reports whether another file has taken the place of the regular file that the job has
+// written or changed. That file must not pass for New, or it would get the next owner and mode.
+func (j *job) isOtherFile(info tree.Info) bool {
+	return j.New.Kind == replica.File && info.ID != cmp.Or(j.made, j.seen.ID)
 }
 
 // isStoredTime reports whether t is what this file system makes of the time of New. It may round or
