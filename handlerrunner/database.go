@@ -38,6 +38,8 @@ type localDatabase struct {
 	// mayBePrimary is set while the server may be a primary that does not answer, or may become one
 	// by itself. Only a stop withdraws pg_promote.
 	mayBePrimary atomic.Bool
+	// wasPrimary is the server's last known role. A silent server keeps it.
+	wasPrimary atomic.Bool
 
 	mu       sync.Mutex
 	last     cluster.Database
@@ -76,6 +78,9 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	}
 	if db.Running == cluster.Unknown { // failsafe mode must not take it for empty
 		db.InEffect = d.last.InEffect
+	}
+	if db.Primary != cluster.Unknown || db.Running == cluster.No {
+		d.wasPrimary.Store(db.Primary == cluster.Yes)
 	}
 	db.Ahead = writerClockOffset(db, d.last)
 	if db.Streaming || db.Primary == cluster.Yes {

@@ -168,7 +168,7 @@ func (l *leaderLock) lost() {
 func (l *leaderLock) mode() cluster.Mode {
 	valid, epoch := l.lease.valid(time.Now())
 	view, state := l.view.get(), l.state.get()
-	paused := state.State == cluster.Paused && l.isPausedPrimary()
+	paused := state.State == cluster.Paused && l.isPausedPrimary() && l.db.cached().Primary == cluster.Yes
 	switch {
 	case state.servesMinority():
 		return cluster.AtRiskMode
@@ -179,12 +179,13 @@ func (l *leaderLock) mode() cluster.Mode {
 }
 
 // isPausedPrimary reports whether this node may stay open without a lease. The primary of a paused
-// cluster may, until an election involves it.
+// cluster may, until an election involves it. A silent server still counts: without a lease, the
+// node may be unable to take the address back.
 func (l *leaderLock) isPausedPrimary() bool {
 	view, state := l.view.get(), l.state.get()
 	replaced := view.Info != nil && view.Elected.Node != l.Node || state.Promise > state.LockEpoch
 	wasActive := state.State == cluster.Active || state.State == cluster.Paused
-	return wasActive && state.Paused && l.db.cached().Primary == cluster.Yes && !replaced
+	return wasActive && state.Paused && l.db.wasPrimary.Load() && !replaced
 }
 
 // addressClaim implements Handler.AddressClaim.
