@@ -14,13 +14,24 @@ import (
 
 const seeSaveWrites = `see "Save the writes of a minority" in docs/guides/remove.md`
 
-// MinorityWarning returns a warning if a member may be serving a minority right now, or else "".
+// MinorityWarning returns a warning if a member may have the only copy of a minority's writes, or
+// else "".
 func (r Removal) MinorityWarning(ctx context.Context, view cluster.View, name string) string {
-	if !view.MayServeMinority(name) || r.answers(ctx, view.Nodes[name]) {
+	n := view.Nodes[name]
+	if n.Kind != cluster.Manager {
 		return ""
 	}
-	return fmt.Sprintf("%s does not answer. If it runs and is cut off, it may accept writes as a minority. "+
-		"A removed node does not export those; %s", name, seeSaveWrites)
+	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+	defer cancel()
+	switch report, err := r.Peers.Report(ctx, n); {
+	case err != nil && view.MayServeMinority(name):
+		return fmt.Sprintf("%s does not answer. If it runs and is cut off, it may accept writes as a minority. "+
+			"A removed node does not export those; %s", name, seeSaveWrites)
+	case report.Partition != nil && report.Partition.Active == name:
+		return fmt.Sprintf("%s served a minority and has not rejoined, so it may have the only copy of those writes. "+
+			"A removed node does not export them; %s", name, seeSaveWrites)
+	}
+	return ""
 }
 
 // checkNoMinorityWrites fails if this host's database may have the only copy of a minority's

@@ -98,8 +98,11 @@ func (r Removal) checkQuorum(ctx context.Context, view cluster.View, name string
 	return view.CheckQuorumWithout(name, others, strays)
 }
 
+// answerTimeout is how long a node may take to answer before it counts as silent.
+const answerTimeout = 2 * time.Second
+
 func (r Removal) answers(ctx context.Context, n cluster.Node) bool {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
 	return r.Peers.Ping(ctx, n) == nil
 }

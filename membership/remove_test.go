@@ -47,29 +47,11 @@ func TestRemovalHandsOverAgain(t *testing.T) {
 // A removed node may read only its tombstone. So it knows no members, and refuses their calls.
 func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
 	const callsWhileStopping = 4
-	m := newMembers(t)
-	removed := m.nodes["n2"]
 	var calls atomic.Int32
-	server := httptest.NewUnstartedServer(api.Handler(api.Backend{
-		Caller:  certs.Peer,
+	r, removed, server := servedRemoval(t, api.Backend{
 		View:    func() cluster.View { return cluster.View{Removed: map[string]cluster.Tombstone{"n2": {}}} },
 		HasLeft: func() bool { return calls.Add(1) > callsWhileStopping },
-	}))
-	l, err := net.Listen("tcp", removed.Address+":0")
-	must(t, err)
-	conf, err := m.dirs["n2"].ServerTLS()
-	must(t, err)
-	server.Listener.Close()
-	server.Listener = tls.NewListener(l, conf)
-	server.Start()
-	defer server.Close()
-	removed.Ports.API = l.Addr().(*net.TCPAddr).Port
-	removed.Key, err = m.dirs["n2"].KeyID()
-	must(t, err)
-	clients, err := m.dirs["n1"].Clients()
-	must(t, err)
-
-	r := Removal{Peers: api.NewMemberClient(m.nodes["n1"].Address, clients)}
+	})
 	must(t, r.withdraw(t.Context(), removed))
 	if got := calls.Load(); got != callsWhileStopping+1 {
 		t.Errorf("the wait ended after %d calls, want %d", got, callsWhileStopping+1)
@@ -88,6 +70,35 @@ func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
 	if time.Since(began) >= withdrawTimeout {
 		t.Error("the removal waited for a node that is down")
 	}
+}
+
+// servedRemoval returns a removal, and the member n2, whose API the backend serves.
+func servedRemoval(t *testing.T, b api.Backend) (Removal, cluster.Node, *httptest.Server) {
+	m := newMembers(t)
+	n := m.nodes["n2"]
+	b.Caller = certs.Peer
+	if b.View == nil {
+		caller := m.nodes["n1"]
+		var err error
+		caller.Key, err = m.dirs["n1"].KeyID()
+		must(t, err)
+		b.View = func() cluster.View { return cluster.View{Nodes: map[string]cluster.Node{"n1": caller}} }
+	}
+	server := httptest.NewUnstartedServer(api.Handler(b))
+	l, err := net.Listen("tcp", n.Address+":0")
+	must(t, err)
+	conf, err := m.dirs["n2"].ServerTLS()
+	must(t, err)
+	server.Listener.Close()
+	server.Listener = tls.NewListener(l, conf)
+	server.Start()
+	t.Cleanup(server.Close)
+	n.Ports.API = l.Addr().(*net.TCPAddr).Port
+	n.Key, err = m.dirs["n2"].KeyID()
+	must(t, err)
+	clients, err := m.dirs["n1"].Clients()
+	must(t, err)
+	return Removal{Peers: api.NewMemberClient(m.nodes["n1"].Address, clients)}, n, server
 }
 
 // silentRemoval returns a removal, and the member n2, which does not answer.
@@ -115,6 +126,31 @@ func TestRemovalWarnsOfMinority(t *testing.T) {
 		view := cluster.View{Nodes: map[string]cluster.Node{n.Name: n}}
 		if got := r.MinorityWarning(t.Context(), view, n.Name); (got != "") != c.warns {
 			t.Errorf("%+v: the warning is %q", c, got)
+		}
+	}
+}
+
+// reportingNode only reports.
+type reportingNode struct {
+	api.Node
+	report cluster.Report
+}
+
+func (n reportingNode) Report(context.Context) cluster.Report { return n.report }
+
+func TestRemovalWarnsOfMinorityWrites(t *testing.T) {
+	for name, c := range map[string]struct {
+		partition *cluster.Partition
+		warns     bool
+	}{
+		"it was in no minority":  {nil, false},
+		"it followed a minority": {&cluster.Partition{Active: "n3"}, false},
+		"it served a minority":   {&cluster.Partition{Active: "n2"}, true},
+	} {
+		r, n, _ := servedRemoval(t, api.Backend{Node: reportingNode{report: cluster.Report{Partition: c.partition}}})
+		view := cluster.View{Nodes: map[string]cluster.Node{n.Name: n}}
+		if got := r.MinorityWarning(t.Context(), view, n.Name); (got != "") != c.warns {
+			t.Errorf("%s: the warning is %q", name, got)
 		}
 	}
 }
