@@ -31,6 +31,8 @@ type Options struct {
 	CAs         func() (*x509.CertPool, error)
 	// Term returns what handler-runner has recorded about this node, as of now.
 	Term func() cluster.Term
+	// StartsCluster says that the cluster is being started on this node, with the files that it has.
+	StartsCluster bool
 	// Record adds an event to the history of the cluster. It must not block.
 	Record func(epoch cluster.Epoch, message string)
 
@@ -89,6 +91,9 @@ func (o Options) complete() (Options, error) {
 			return o, fmt.Errorf("folder %s holds the state directory %s", f.Path, o.StateDir)
 		}
 		seen[f.ID] = true
+	}
+	if o.StartsCluster {
+		o.Term = servingUntilFirstTerm(o.Term)
 	}
 	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
 	o.DiskTimeout = cmp.Or(o.DiskTimeout, 30*time.Second)

@@ -4,12 +4,28 @@ import (
 	"errors"
 	"io/fs"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
+
+// servingUntilFirstTerm makes the first node of a cluster count as serving until it has a term. Its
+// files are the application's. Without a version, a failover would revert them.
+func servingUntilFirstTerm(read func() cluster.Term) func() cluster.Term {
+	var hadTerm atomic.Bool // a state file that is removed later must not make a standby serve
+	return func() cluster.Term {
+		isFirst, term := !hadTerm.Load(), read()
+		if term.ID != "" {
+			hadTerm.Store(true)
+		} else if isFirst {
+			term.Serving = true
+		}
+		return term
+	}
+}
 
 // terms knows whether the application may have written to a folder on this node. That is so from
 // the moment the node becomes active until its last files of that term are in the index, however

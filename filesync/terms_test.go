@@ -4,11 +4,80 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"runtime/debug"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
+
+// a records its first batch before it has a term. b takes over before that scan ends.
+func TestAFailoverDuringTheFirstScanCostsNoFile(t *testing.T) {
+	for name, c := range map[string]struct{ isNewFolder, reboot bool }{
+		"first host":          {},
+		"first host, reboots": {reboot: true},
+		"new folder":          {isNewFolder: true},
+		"new folder, reboots": {isNewFolder: true, reboot: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			st, nodes := newTestNodes(t, "a", "b")
+			a, b := nodes[0], nodes[1]
+			for _, name := range []string{"docs/early", "end of the batch", "late/file"} {
+				a.write(name, "1")
+			}
+			must(t, os.Truncate(a.path("end of the batch"), batchBytes))
+			if a.opts.StartsCluster = !c.isNewFolder; c.isNewFolder {
+				st.activate("a", 1)
+			}
+			var paused atomic.Bool
+			recording, resume := make(chan struct{}), make(chan struct{})
+			a.opts.Term = func() cluster.Term {
+				term := st.term("a")
+				if strings.Contains(string(debug.Stack()), "(*scan).record") && !paused.Swap(true) {
+					close(recording)
+					<-resume
+				}
+				return term
+			}
+			a.run()
+			<-recording
+			st.activate("a", 1)
+			st.activate("b", 2)
+			if c.reboot {
+				a.engine.cancel()
+			}
+			close(resume)
+			if c.reboot {
+				a.stop()
+				a.opts.Booted, a.opts.StartsCluster = time.Now(), false
+				a.run()
+			}
+			b.run()
+			inSync(t, 2, a, b)
+			a.sendTo(b)
+			for _, name := range []string{"docs/early", "late/file"} {
+				if a.read(name) != "1" || b.read(name) != "1" {
+					t.Errorf("%s is %q on a and %q on b", name, a.read(name), b.read(name))
+				}
+			}
+		})
+	}
+}
+
+func TestTheFirstHostServesOnlyUntilItsFirstTerm(t *testing.T) {
+	var recorded cluster.Term
+	read := servingUntilFirstTerm(func() cluster.Term { return recorded })
+	if !read().Serving {
+		t.Error("it does not serve before its first term")
+	}
+	for _, recorded = range []cluster.Term{{ID: "1"}, {}} { // then the state file is removed
+		if got := read(); got != recorded {
+			t.Errorf("got %+v, want %+v", got, recorded)
+		}
+	}
+}
 
 // No upload survives a boot, so the time for late writes does not start again.
 func TestANodeThatHasBootedHasNoLateWrites(t *testing.T) {

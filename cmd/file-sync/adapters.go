@@ -32,6 +32,8 @@ func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
 		Runner: h.Record.Node.Kind == cluster.Runner,
 		Term:   func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler()) },
 		Record: func(epoch cluster.Epoch, message string) { journal.Write(cluster.EventFiles, epoch, message, nil) },
+
+		StartsCluster: h.Record.Command == "start" && !h.Record.Member,
 	}
 	for _, f := range h.Config.Files {
 		id, err := folders.ID(h.Layout.Root, f.Path)
