@@ -58,7 +58,7 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 		if len(all) == 0 {
 			continue
 		}
-		best := slices.MinFunc(all, compareContents)
+		best := slices.MinFunc(withoutLaterCopy(all, before), compareContents)
 		inFolder := isInFolder(name, versions.Folders)
 		onlyLater := best.isLater && !best.inBefore
 		if onlyLater && inFolder && versions.Reach && !existed[name] {
@@ -73,6 +73,18 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 		}
 	}
 	return withParents(chosen, known), inDoubt
+}
+
+// withoutLaterCopy leaves out an old file that mv or cp -p seems to have brought after the time. It
+// must not win only because a version may be outdated. That version may be right: a node that was
+// active when it arrived does not keep what it replaced.
+func withoutLaterCopy(all []*content, before Listing) []*content {
+	if !slices.ContainsFunc(all, func(c *content) bool { return c.mayBeOutdated() && !c.gone && !c.inAfter }) {
+		return all
+	}
+	return slices.DeleteFunc(slices.Clone(all), func(c *content) bool {
+		return c.inAfter && !c.inBefore && !c.hadArrived && !c.Written.After(before.At)
+	})
 }
 
 // lastWritten returns the last content that was written by the time, if best is from later, or is
@@ -355,6 +367,10 @@ func (c *content) rank() int {
 // isCertain reports whether only the chosen content is known from both before and after the time.
 func isCertain(chosen *content, all []*content) bool {
 	if chosen.isLater && !chosen.Changed.IsZero() { // the backup before may have read it after the time
+		return false
+	}
+	onlyByMtime := !chosen.inBefore && !chosen.byCtime && !chosen.wasUpdated
+	if onlyByMtime && slices.ContainsFunc(all, (*content).mayBeOutdated) { // that version may be right
 		return false
 	}
 	return !chosen.mayHaveMoved && !slices.ContainsFunc(all, func(c *content) bool {

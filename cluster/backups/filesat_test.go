@@ -124,6 +124,12 @@ func TestFilesAt(t *testing.T) {
 		"the backup read a later cp -p":     {files{changed(a(5, 0), 21)}, files{a(25, 0)}, files{onB(a(1, 21))}, "/f/a@1 ? /f/a"},
 		"written before the backup, moved":  {files{a(5, 0)}, files{a(25, 0)}, files{onB(a(9, 25))}, "/f/a@9 ? /f/a"},
 
+		"cp -p, a failover, and cp -p":   {files{changed(a(5, 0), 8)}, files{changed(a(7, 0), 25)}, files{onB(a(5, 15)), a(3, 25)}, "/f/a@3 ? /f/a"},
+		"cp -p, a failover, and mv":      {files{a(5, 0)}, files{a(28, 0)}, files{onB(a(5, 15)), a(3, 25), a(18, 28)}, "/f/a@18 ? /f/a"},
+		"b was off, then cp -p":          {files{changed(a(5, 0), 8)}, files{changed(a(7, 0), 25)}, files{onB(a(1, 25))}, "/f/a@5 ? /f/a"},
+		"b was off, a write and a chmod": {files{a(5, 0)}, files{changed(a(15, 0), 25)}, files{a(5, 15), onB(a(1, 25))}, "/f/a@15 ? /f/a"},
+		"cp -p, a failover, and a chmod": {files{a(5, 0)}, files{changed(a(3, 0), 25)}, files{onB(a(5, 15)), a(3, 40)}, "/f/a@3 ? /f/a"},
+
 		"renamed before":          {files{a(1, 0)}, files{changed(file("/f/b", 1, 0), 15)}, files{a(1, 15)}, "/f/b@1"},
 		"renamed after, or cp -p": {files{a(1, 0)}, files{changed(file("/f/b", 1, 0), 25)}, files{a(1, 25)}, "/f/a@1 /f/b@1 ? /f/b"},
 		"its directory was renamed": {nil, files{changed(file("/f/", 25, 0), 25), changed(file("/f/d/", 15, 0), 25), changed(file("/f/d/a", 15, 0), 15)},
