@@ -42,13 +42,11 @@ func (e *eligibility) notReadyReason() string {
 	if v := e.Verdict(); v.Verdict.IsCutOff() {
 		return "it is cut off: " + v.Reason
 	}
-	return cmp.Or(e.hostProblem(), e.db.cached().RestartReason())
-}
-
-// hostProblem returns why this host cannot keep a primary running, or "".
-func (e *eligibility) hostProblem() string {
 	if s := e.Storage(); s.Problem != "" {
 		return "the disk of its database " + s.Problem
+	}
+	if why := e.db.cached().RestartReason(); why != "" {
+		return why
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -151,8 +151,8 @@ func (m *minority) describe(ctx context.Context, a election.Answer) (election.An
 	a.Complete = m.db.isComplete(ctx)
 	if mode := view.Options(m.Node).Get("minority_mode"); mode != string(cluster.MinorityActive) {
 		a.NotReady = "its minority_mode is " + mode
-	} else { // a host's problem is only a warning here, because the minority may have no other node
-		a.Warning = cmp.Or(m.eligibility.hostProblem(), m.eligibility.electionWarning(), m.eligibility.staleFiles())
+	} else {
+		a.Warning = cmp.Or(m.eligibility.electionWarning(), m.eligibility.staleFiles())
 	}
 	return a, nil
 }
