@@ -7,6 +7,9 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // copyFolder copies the folder with times and owners, as for a backup or a new disk.
@@ -68,6 +71,49 @@ func TestAMarkerThatGoesBackIsNoticedAtOnce(t *testing.T) {
 	a.rollBack("x")
 	st.recorded(t, "was replaced")
 	allHave(t, map[string]string{"x": "1"}, a, b)
+}
+
+// The application keeps writing to the old copy. It reuses a name, as a mail server does. Those
+// writes must not replace what the standby has.
+func TestAnOldCopyOnTheActiveNodeFailsUntilTheHandOver(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("index", "1")
+	a.copyFolder()
+	a.write("index", "1 2")
+	a.write("2", "acknowledged")
+	a.sendTo(b)
+	a.stop()
+	a.mountCopy()
+	a.opts.HandOverWait = time.Hour
+	a.run()
+	a.fails("old copy")
+	a.write("index", "1 2 3")
+	a.write("2", "reused")
+	a.write("3", "new")
+	st.handOver(b, 2)
+	allHave(t, map[string]string{"index": "1 2", "2": "acknowledged", "3": "new"}, a, b)
+	if got := a.kept("local", "2"); !slices.Equal(got, []string{"reused"}) {
+		t.Errorf("a kept %q", got)
+	}
+}
+
+func TestAnOldCopyIsRepairedWithoutAHandOver(t *testing.T) {
+	for name, wait := range map[string]time.Duration{"none comes": time.Second, "in maintenance": time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.copyFolder()
+			a.write("x", "1")
+			a.sendTo(b)
+			a.stop()
+			a.mountCopy()
+			if name == "in maintenance" {
+				st.change(func(v *cluster.View) { v.Info = &cluster.Info{Maintenance: &cluster.Maintenance{}} })
+			}
+			a.opts.HandOverWait = wait
+			a.run()
+			allHave(t, map[string]string{"x": "1"}, a, b)
+		})
+	}
 }
 
 func TestAFolderMovesToANewDisk(t *testing.T) {

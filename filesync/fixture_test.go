@@ -215,7 +215,7 @@ func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 			Certificate: func() (tls.Certificate, error) { return cert, nil },
 			StateDir:    filepath.Join(base, name, "state"),
 			Folders:     []Folder{{ID: "data", Name: "/data", Path: filepath.Join(base, name, "data"), Ignore: []string{"*.ignored"}}},
-			LateWrites:  time.Millisecond, Ownership: os.Geteuid() == 0,
+			LateWrites:  time.Millisecond, HandOverWait: -1, Ownership: os.Geteuid() == 0,
 			Term: func() cluster.Term { return st.term(name) }, Record: st.record,
 			Logger: testLog(name),
 		}}

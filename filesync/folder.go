@@ -39,10 +39,11 @@ type folder struct {
 	// writing is held from the check of a file, through its change, until the index has it.
 	writing sync.Mutex
 
-	mu      sync.Mutex // guards what follows; never held during I/O
-	replica *replica.Replica
-	ready   *session // nil until the folder has been scanned, and while it does not work
-	problem error    // why it does not work
+	mu       sync.Mutex // guards what follows; never held during I/O
+	replica  *replica.Replica
+	ready    *session  // nil until the folder has been scanned, and while it does not work
+	problem  error     // why it does not work
+	failedAt time.Time // when it began to have problems; zero while it has none
 
 	damaged map[string]damage // by name; guarded by mu
 }
@@ -68,7 +69,24 @@ func (f *folder) run(ctx context.Context) {
 }
 
 func (f *folder) setState(ready *session, problem error) {
-	f.update(func(*replica.Replica) { f.ready, f.problem = ready, problem })
+	f.update(func(*replica.Replica) {
+		if problem == nil {
+			f.failedAt = time.Time{}
+		} else if f.problem == nil {
+			f.failedAt = time.Now()
+		}
+		f.ready, f.problem = ready, problem
+	})
+}
+
+// failedFor returns how long the folder has not worked, or zero.
+func (f *folder) failedFor() time.Duration {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.failedAt.IsZero() {
+		return 0
+	}
+	return time.Since(f.failedAt)
 }
 
 func (f *folder) state() (ready *session, problem error) {

@@ -103,7 +103,22 @@ func (g *generations) trust(found generation) {
 	g.written, g.durable = found, found
 }
 
-var errOldCopy = errors.New("an old copy has replaced it; scanning it again")
+var errOldCopy = errors.New("an old copy has replaced it. The node repairs it from the other nodes; " +
+	"an active node first tries to hand over")
+
+// refuseOldCopy fails an old copy on the active node for long enough that the node hands over. The
+// application builds on the old files there, and its writes would win every conflict.
+func (s *session) refuseOldCopy(found generation) error {
+	opts, role := s.engine.opts, s.engine.role.get()
+	if !opts.Term().Serving || role.alone || role.stays || s.failedFor() >= role.options.Stretch(opts.HandOverWait) {
+		return nil
+	}
+	indexed, err := s.index.generation()
+	if err == nil && originOf(indexed, found, s.terms.get().hasMarker(s.markerFile())) == oldCopy {
+		return errOldCopy
+	}
+	return err
+}
 
 // checkMarker fails if the marker is missing or has gone back, as after zfs rollback.
 func (s *session) checkMarker(root *tree.Dir) error {

@@ -45,6 +45,9 @@ type Options struct {
 	// DiskTimeout is how long a write may take before the folder's disk counts as hung. The default
 	// is 30 s.
 	DiskTimeout time.Duration
+	// HandOverWait is how long an old copy stays unrepaired on the active node, so that the node
+	// hands over. check_ttl_multiplier stretches it. The default is 30 s, and below zero is none.
+	HandOverWait time.Duration
 	// Booted is when this machine started. The default is what the kernel says.
 	Booted time.Time
 
@@ -96,6 +99,7 @@ func (o Options) complete() (Options, error) {
 		o.Term = servingUntilFirstTerm(o.Term)
 	}
 	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
+	o.HandOverWait = cmp.Or(o.HandOverWait, 30*time.Second)
 	o.DiskTimeout = cmp.Or(o.DiskTimeout, 30*time.Second)
 	if o.Booted.IsZero() {
 		var uptime unix.Timespec // the unit hides /proc/sys, and with it the boot ID

@@ -29,8 +29,9 @@ type roleState struct {
 	current bool   // Consul can be read, so active is up to date
 	hadLock bool   // this process has seen its node hold the lock, or need none in a pause
 	alone   bool   // the cluster has no other manager
+	stays   bool   // a pause or maintenance rules out an automatic hand-over
 	epoch   cluster.Epoch
-	rescan  time.Duration // file_rescan_interval; zero before the first view
+	options cluster.Options // nil before the first view, which gives the defaults
 	roleHistory
 }
 
@@ -78,7 +79,7 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 	}
 	s.active, s.epoch = v.Leader.Node, v.Leader.Epoch
 	s.hadLock = s.hadLock || v.Leader.Node == self && (v.Leader.Held || v.Paused())
-	s.rescan = v.Options(self).Duration("file_rescan_interval")
+	s.options, s.stays = v.Options(self), v.Paused() || v.Maintenance() != nil
 	s.alone = len(membersOf(v, self, true)) == 0 // the peers of a runner are the managers
 	if s.LastActive != s.active && s.LastActive != self {
 		s.Unmerged[s.LastActive] = takeover{At: now, Epoch: s.epoch}

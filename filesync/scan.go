@@ -2,7 +2,6 @@ package filesync
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"hash/fnv"
@@ -17,7 +16,6 @@ import (
 	"github.com/syncthing/syncthing/lib/protocol"
 	"github.com/syncthing/syncthing/lib/scanner"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
@@ -128,10 +126,10 @@ func (s *session) scanChanges(large bool) error {
 
 // rescanRegularly scans the whole folder until the session ends. The interval may change any time.
 func (s *session) rescanRegularly() error {
-	last, byDefault := time.Now(), cluster.Options{}.Duration("file_rescan_interval")
+	last := time.Now()
 	return s.every(time.Second, func() error {
 		s.scanRemnants()
-		if time.Since(last) < cmp.Or(s.engine.role.get().rescan, byDefault) {
+		if time.Since(last) < s.engine.role.get().options.Duration("file_rescan_interval") {
 			return nil
 		}
 		err := s.rescan()

@@ -128,6 +128,9 @@ func (s *session) firstScan() error {
 	if err != nil {
 		return err
 	}
+	if err := s.refuseOldCopy(found); err != nil {
+		return err
+	}
 	switchErr := s.switchDisk(found)
 	indexed, err := s.index.generation()
 	if err = errors.Join(switchErr, err); err != nil {
