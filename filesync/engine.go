@@ -46,6 +46,12 @@ func Open(o Options) (*Engine, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{opts: o, stateDir: stateDir(o.StateDir), cancel: cancel, owners: newOwners(o.Ownership)}
 	e.role = openRole(e.stateDir, o.Logger)
+	if o.StartsCluster {
+		e.opts.Term = servingUntilFirstTerm(o.Term, func() bool {
+			active := e.role.get().LastActive
+			return active != "" && active != o.Name
+		})
+	}
 	e.hot, _ = lru.New[string, []byte](hotBlocks) // fails only for a size below 1
 	e.events = newEvents(o.Name, func(message string) { o.Record(e.role.get().epoch, message) })
 	for _, f := range o.Folders {

@@ -95,9 +95,6 @@ func (o Options) complete() (Options, error) {
 		}
 		seen[f.ID] = true
 	}
-	if o.StartsCluster {
-		o.Term = servingUntilFirstTerm(o.Term)
-	}
 	o.LateWrites = cmp.Or(o.LateWrites, time.Minute)
 	o.HandOverWait = cmp.Or(o.HandOverWait, 30*time.Second)
 	o.DiskTimeout = cmp.Or(o.DiskTimeout, 30*time.Second)

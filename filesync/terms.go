@@ -13,11 +13,12 @@ import (
 )
 
 // servingUntilFirstTerm makes the first node of a cluster count as serving until it has a term. Its
-// files are the application's. Without a version, a failover would revert them.
-func servingUntilFirstTerm(read func() cluster.Term) func() cluster.Term {
+// files are the application's. Without a version, a failover would revert them. A node that was
+// reverted to a snapshot may have no term, although another node has replaced it.
+func servingUntilFirstTerm(read func() cluster.Term, isReplaced func() bool) func() cluster.Term {
 	var hadTerm atomic.Bool // a state file that is removed later must not make a standby serve
 	return func() cluster.Term {
-		isFirst, term := !hadTerm.Load(), read()
+		isFirst, term := !hadTerm.Load() && !isReplaced(), read()
 		if term.ID != "" {
 			hadTerm.Store(true)
 		} else if isFirst {

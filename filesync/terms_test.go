@@ -68,7 +68,7 @@ func TestAFailoverDuringTheFirstScanCostsNoFile(t *testing.T) {
 
 func TestTheFirstHostServesOnlyUntilItsFirstTerm(t *testing.T) {
 	var recorded cluster.Term
-	read := servingUntilFirstTerm(func() cluster.Term { return recorded })
+	read := servingUntilFirstTerm(func() cluster.Term { return recorded }, func() bool { return false })
 	if !read().Serving {
 		t.Error("it does not serve before its first term")
 	}
@@ -76,6 +76,24 @@ func TestTheFirstHostServesOnlyUntilItsFirstTerm(t *testing.T) {
 		if got := read(); got != recorded {
 			t.Errorf("got %+v, want %+v", got, recorded)
 		}
+	}
+}
+
+// b was reverted to a snapshot from before its first term, and returns as a standby.
+func TestARevertedFirstHostSpreadsNoEdits(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	b.opts.StartsCluster = true
+	st.activate("a", 2)
+	a.write("x", "right")
+	a.run()
+	b.run()
+	has(t, "x", "right", b)
+	inSync(t, 2, a, b)
+	b.write("x", "edited on b")
+	eventually(t, "the nodes agree", func() bool { return a.read("x") == b.read("x") })
+	if got := a.read("x"); got != "right" {
+		t.Errorf("x is %q on the active node", got)
 	}
 }
 
