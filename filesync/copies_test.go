@@ -98,7 +98,9 @@ func TestAnOldCopyOnTheActiveNodeFailsUntilTheHandOver(t *testing.T) {
 }
 
 func TestAnOldCopyIsRepairedWithoutAHandOver(t *testing.T) {
-	for name, wait := range map[string]time.Duration{"none comes": time.Second, "in maintenance": time.Hour} {
+	for name, wait := range map[string]time.Duration{
+		"none comes": time.Second, "in maintenance": time.Hour, "in a minority": time.Hour,
+	} {
 		t.Run(name, func(t *testing.T) {
 			st, a, b := pair(t)
 			a.copyFolder()
@@ -108,6 +110,9 @@ func TestAnOldCopyIsRepairedWithoutAHandOver(t *testing.T) {
 			a.mountCopy()
 			if name == "in maintenance" {
 				st.change(func(v *cluster.View) { v.Info = &cluster.Info{Maintenance: &cluster.Maintenance{}} })
+			}
+			if name == "in a minority" {
+				a.opts.Term = func() cluster.Term { return cluster.Term{ID: "1", Epoch: 1, Serving: true, Minority: true} }
 			}
 			a.opts.HandOverWait = wait
 			a.run()

@@ -109,8 +109,9 @@ var errOldCopy = errors.New("an old copy has replaced it. The node repairs it fr
 // refuseOldCopy fails an old copy on the active node for long enough that the node hands over. The
 // application builds on the old files there, and its writes would win every conflict.
 func (s *session) refuseOldCopy(found generation) error {
-	opts, role := s.engine.opts, s.engine.role.get()
-	if !opts.Term().Serving || role.alone || role.stays || s.failedFor() >= role.options.Stretch(opts.HandOverWait) {
+	term, role := s.engine.opts.Term(), s.engine.role.get()
+	mayHandOver := term.Serving && !term.Minority && !role.alone && !role.stays
+	if !mayHandOver || s.failedFor() >= role.options.Stretch(s.engine.opts.HandOverWait) {
 		return nil
 	}
 	indexed, err := s.index.generation()
