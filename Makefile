@@ -31,12 +31,12 @@ setup: ## install what is missing: Debian packages, and Consul from its Go modul
 	@packaging/setup $(PURPOSES)
 
 build: setup ## the binaries, into bin/
-	@began=$$SECONDS; for p in $(PROGRAMS); do $(BUILD) -o $(BIN)/$$p ./cmd/$$p || exit 1; done; \
-	$(BUILD) -o $(BIN)/notes ./example/notes && echo "built into bin/ ($$((SECONDS-began)) s)"
+	@began=$$SECONDS; $(BUILD) -o $(BIN)/ $(addprefix ./cmd/,$(PROGRAMS)) ./example/notes && \
+	echo "built into bin/ ($$((SECONDS-began)) s)"
 
 package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Consul included, into dist/; FORMATS=deb for the .deb alone
 	@packaging/setup package
-	@began=$$SECONDS; rm -rf $(DIST)/bin; for p in $(PROGRAMS); do $(BUILD_PACKED) -o $(DIST)/bin/$$p ./cmd/$$p || exit 1; done; \
+	@began=$$SECONDS; rm -rf $(DIST)/bin; $(BUILD_PACKED) -o $(DIST)/bin/ $(addprefix ./cmd/,$(PROGRAMS)) && \
 	packaging/package $(DIST) $(VERSION) $(FORMATS) && echo "packed $(VERSION) ($$((SECONDS-began)) s)"
 
 # The packages whose tests are fast and need no server, except for the tests in SLOW.
