@@ -228,7 +228,8 @@ func listConflicts(c *urfave.Context, m *member, _ []string) error {
 			return
 		}
 		printFiles(w, list)
-		fmt.Fprintf(w, "\nEach of these files lost a conflict. On %s, compare it with the original, and keep what you need. Then delete it.\n", on.Name)
+		fmt.Fprintf(w, "\nEach of these copies lost a conflict. On %s, compare it with the original, "+
+			"and save what you need. Then delete the copy.\n", on.Name)
 	})
 }
 
