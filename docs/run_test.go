@@ -21,6 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/test/programs"
 )
 
 // TestTour runs the tour and the guide to dev mode on a dev cluster.
@@ -157,17 +158,7 @@ func binaries(t *testing.T) string {
 		if built.err = os.Chmod(built.dir, 0o755); built.err != nil {
 			return
 		}
-		build := exec.Command("go", "build", "-ldflags=-w", "-o", built.dir+"/", "../cmd/...", "../example/notes")
-		if out, err := build.CombinedOutput(); err != nil {
-			built.err = fmt.Errorf("build: %w: %s", err, out)
-			return
-		}
-		consul, err := exec.LookPath("consul")
-		if err != nil {
-			built.err = fmt.Errorf("%w: 'make setup' makes it", err)
-			return
-		}
-		built.err = os.Symlink(consul, filepath.Join(built.dir, "consul"))
+		_, built.err = programs.Install(built.dir)
 	})
 	if built.err != nil {
 		t.Fatal(built.err)

@@ -4,32 +4,21 @@ import (
 	"bytes"
 	"context"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/understudy-ha/understudy/test/programs"
 )
 
 // build builds understudy's binaries from the current source.
 func build(t *testing.T, dir string) string {
 	t.Helper()
-	consul, err := exec.LookPath("consul")
-	if err != nil {
-		consul, err = filepath.Abs("../../bin/consul")
-	}
-	if err == nil {
-		err = os.Mkdir(dir, 0o755)
-	}
-	if err == nil {
-		err = os.Symlink(consul, filepath.Join(dir, "consul"))
-	}
-	if err != nil {
+	if err := os.Mkdir(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	build := exec.Command("go", "build", "-ldflags=-w", "-o", dir+"/", "../../cmd/...", "../../example/notes")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as "make build", whose compiled packages it reuses
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build: %v: %s", err, out)
+	if _, err := programs.Install(dir); err != nil {
+		t.Fatal(err)
 	}
 	return dir
 }

@@ -257,7 +257,7 @@ func (v *portClients) checkAPI(t *testing.T) {
 	expectAccepted(t, "a member", v.call(v.member, "GET", "/api/v1/node", ""))
 	expectAccepted(t, "a member that only checks set-active", v.call(v.member, "POST", "/api/v1/set-active", `{"node":"node3","check":true}`))
 	expectRejected(t, "a newcomer without a token", v.call(v.anonymous, "POST", "/api/v1/join",
-		`{"node":{"name":"node9","address":"127.40.35.99","kind":"runner","version":"test"}}`), "400", "403")
+		`{"node":{"name":"node9","address":"127.40.35.99","kind":"runner","version":"`+version+`"}}`), "400", "403")
 	if after := v.g.waitHealthy(t, "node1", 3); after.Epoch != before.Epoch {
 		t.Errorf("the active node changed: epoch %d, then %d", before.Epoch, after.Epoch)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/test/programs"
 )
 
 // joinRefuses uses three hosts. node1 and node2 are separate clusters, and node3 tries to join
@@ -98,11 +99,11 @@ func joinRefusesHosts(t *testing.T, g *testCluster, n dev.NodeInfo, good string,
 	})
 	t.Run("another version of understudy", func(t *testing.T) {
 		old := filepath.Join(scratch, "old-understudy")
-		if err := build(old, "cmd/understudy", "v0.0.1"); err != nil {
+		if err := programs.Build(old, "v0.0.1", "../../cmd/understudy"); err != nil {
 			t.Fatal(err)
 		}
 		args := append([]string{"--root", n.Root, "cluster"}, g.joinArgs(t, "node3", good, "node1")...)
-		refused(t, understudy(t, old, args...), 1, "the cluster runs understudy test, this host v0.0.1", "install the same version")
+		refused(t, understudy(t, old, args...), 1, "the cluster runs understudy "+version+", this host v0.0.1", "install the same version")
 	})
 	t.Run("another version of PostgreSQL", func(t *testing.T) {
 		withOtherMajorVersion(t, g, n, func(r result) {
@@ -190,10 +191,10 @@ func (v *portClients) joinWithoutToken(t *testing.T) {
 		return cluster.Node{Name: name, Address: address, Kind: cluster.Runner, Version: version}
 	}
 	for name, r := range map[string]api.JoinRequest{
-		"a broken certificate request": {TokenID: open, Node: runner("node9", "127.40.35.99", "test"), CSR: []byte("x")},
+		"a broken certificate request": {TokenID: open, Node: runner("node9", "127.40.35.99", version), CSR: []byte("x")},
 		"another version":              {TokenID: open, Node: runner("node9", "127.40.35.99", "v0")},
-		"a member's address":           {TokenID: open, Node: runner("node9", v.target.Address, "test")},
-		"a path as the token's ID":     {TokenID: "../../agent/self", Node: runner("node9", "127.40.35.99", "test"), CSR: csr},
+		"a member's address":           {TokenID: open, Node: runner("node9", v.target.Address, version)},
+		"a path as the token's ID":     {TokenID: "../../agent/self", Node: runner("node9", "127.40.35.99", version), CSR: csr},
 	} {
 		_, err := api.NewClient(v.anonymous).Join(limited(t), v.target.Address+":8009", r)
 		var refused *api.Error

@@ -23,6 +23,7 @@ import (
 
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/internal/wait"
+	"github.com/understudy-ha/understudy/test/programs"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -32,6 +33,7 @@ const waitTimeout = 60 * time.Second
 var (
 	scratch string // parent folder of the clusters; PostgreSQL's user can enter it
 	bin     string // the binaries, built once
+	version string // of the binaries
 )
 
 func TestMain(m *testing.M) {
@@ -56,34 +58,10 @@ func runAll(m *testing.M) (code int, err error) {
 	if err := os.Mkdir(bin, 0o755); err != nil {
 		return 1, err
 	}
-	for _, name := range []string{"address-keeper", "check-runner", "consul-watcher", "file-sync", "handler-runner", "postgres-helper", "config-helper", "backup-runner", "job-runner", "monitor", "understudy"} {
-		if err := build(filepath.Join(bin, name), "cmd/"+name, "test"); err != nil {
-			return 1, err
-		}
-	}
-	if err := build(filepath.Join(bin, "notes"), "example/notes", "test"); err != nil {
-		return 1, err
-	}
-	consul, err := exec.LookPath("consul")
-	if err != nil {
-		if consul, err = filepath.Abs("../../bin/consul"); err != nil {
-			return 1, err
-		}
-	}
-	if err := os.Symlink(consul, filepath.Join(bin, "consul")); err != nil {
+	if version, err = programs.Install(bin); err != nil {
 		return 1, err
 	}
 	return m.Run(), nil
-}
-
-// build builds one of our programs with the given version.
-func build(file, pkg, version string) error {
-	out, err := exec.Command("go", "build", "-ldflags",
-		"-w -X github.com/understudy-ha/understudy/node.Version="+version, "-o", file, "../../"+pkg).CombinedOutput()
-	if err != nil {
-		return fmt.Errorf("build %s: %w\n%s", pkg, err, out)
-	}
-	return nil
 }
 
 // limited returns a context for one call, so that a call that hangs fails its test.

@@ -91,7 +91,7 @@ func commandOutput(t *testing.T, g *testCluster) {
 		if err := json.Unmarshal(raw, &n); err != nil {
 			t.Fatal(err)
 		}
-		if n.Kind != "manager" || n.Version != "test" || n.Epoch != 1 || n.Timeline != 2 || n.LagBytes == nil || n.HostIP != g.address(t, n.Name) {
+		if n.Kind != "manager" || n.Version != version || n.Epoch != 1 || n.Timeline != 2 || n.LagBytes == nil || n.HostIP != g.address(t, n.Name) {
 			t.Errorf("unexpected node in nodes list: %s", raw)
 		}
 		for _, check := range []string{"consul", "services", "database", "files", "heartbeat"} {

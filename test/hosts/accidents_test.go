@@ -13,7 +13,7 @@ import (
 // testAccidents has the accidents that operators have, while a client writes. No acknowledged write
 // may be lost.
 func testAccidents(t *testing.T) {
-	h := newHostsWith(t, Options{Package: *prebuilt})
+	h := newHosts(t, Options{Package: *prebuilt})
 	if h == nil {
 		return
 	}

@@ -16,8 +16,8 @@ import (
 
 // injectFaults injects faults into the hosts while a client writes through the load balancer. It
 // reports the outages, and checks that no acknowledged write is lost. It upgrades the hosts to the
-// package next.
-func (h *testCluster) injectFaults(next string) {
+// prebuilt package.
+func (h *testCluster) injectFaults() {
 	w, stop := h.startClient()
 	r := &figures{h: h, w: w}
 	address := h.watchAddress()
@@ -39,7 +39,7 @@ func (h *testCluster) injectFaults(next string) {
 	r.outage("handler-runner frozen", address.timed(h.frozenHandler("")))
 	// Consul frees the lock at once, but the address must wait for the end of the old lease.
 	r.outage("frozen, and PostgreSQL crashes", h.frozenHandler(h.killPostgres()))
-	r.outage("upgrade of all hosts", func(before rig.Status) { h.upgrade(before, next) })
+	r.outage("upgrade of all hosts", func(before rig.Status) { h.upgrade(before, *prebuilt) })
 	r.outageWithoutFailover("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
 
 	address.finish(r)
@@ -181,25 +181,11 @@ func (h *testCluster) cutOff(chains ...string) func(rig.Status) {
 	}
 }
 
-// nextVersion is the version that the hosts are upgraded to.
-const nextVersion = "99.0.0"
-
-// buildNextVersion builds the package of nextVersion in a machine's clone of the repository. It
-// returns a copy on this host.
-func (h *testCluster) buildNextVersion(maker string) string {
-	h.t.Helper()
-	dist := "/home/" + lab.Admin + "/next"
-	h.t.Log(h.script(maker, "cd understudy && make package FORMATS=deb VERSION="+nextVersion+" DIST="+dist))
-	deb := strings.TrimSpace(h.script(maker, "basename next/understudy_*.deb"))
-	file := filepath.Join(h.Lab.Dir(), deb)
-	must(h.t, copyFile(h.ByName[maker].Path(dist+"/"+deb), file))
-	return file
-}
-
 // upgrade installs another version as the guides describe: the standbys one at a time, then a
 // hand-over, then the former active node. The cluster keeps working while the versions differ.
 func (h *testCluster) upgrade(before rig.Status, file string) {
 	deb := filepath.Base(file)
+	nextVersion, _, _ := strings.Cut(strings.TrimPrefix(deb, "understudy_"), "-")
 	epoch := before.Epoch
 	install := func(name string) {
 		must(h.t, copyFile(file, h.ByName[name].Path("/home/"+lab.Admin+"/next/"+deb)))

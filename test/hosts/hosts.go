@@ -33,6 +33,8 @@ type Options struct {
 	IPv6 bool // the machines have IPv6 addresses, and no others
 	// Package is the Debian package to install. If it is empty, alpha builds it as the guide says.
 	Package string
+	// Variables are the variables of make for that build, such as "VERSION=1.2.3".
+	Variables string
 }
 
 // Hosts is a set of lab machines on one bridge.
@@ -82,6 +84,7 @@ func New(ctx context.Context, o Options) (*Hosts, error) {
 			"REPOSITORY", repository, "10.0.0.", prefix,
 			// One package of tests shows that the command works on a fresh host.
 			"make test", "make test PACKAGES=./node/config",
+			"make package", "make package "+o.Variables,
 		),
 	}
 	if err := h.prepareMounts(ctx); err != nil {

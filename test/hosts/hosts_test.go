@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-var prebuilt = flag.String("package", "", "the result of 'make package', for all tests but TestHosts/guides, which builds its own")
+var prebuilt = flag.String("package", "", "the result of 'make package'; TestHosts/guides builds an older version, and upgrades to this one")
 
 // busy keeps TestRedmine from running while TestHosts measures outages.
 var busy sync.RWMutex
@@ -33,12 +33,11 @@ func TestHosts(t *testing.T) {
 // through the load balancer.
 func testGuides(t *testing.T) {
 	ctx := t.Context()
-	h := newHosts(t)
+	h := newHosts(t, Options{Variables: "VERSION=0.0.1 FORMATS=deb"}) // the tests of packaging cover the .rpm
 	if h == nil {
 		return
 	}
 	h.followReadme()
-	next := h.buildNextVersion("fresh")
 	must(t, h.ByName["fresh"].PowerCut(ctx))
 	rest, err := h.Install(ctx)
 	must(t, err)
@@ -54,7 +53,7 @@ func testGuides(t *testing.T) {
 
 	busy.Lock()
 	defer busy.Unlock()
-	h.injectFaults(next)
+	h.injectFaults()
 	h.allGoDown()
 	if h.healthy().Active != "alpha" { // the guides assume this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
@@ -69,9 +68,7 @@ func testGuides(t *testing.T) {
 
 // newHosts creates a lab that is closed with the test. For an ordinary user it checks that the
 // error gives the reason, and returns nil.
-func newHosts(t *testing.T) *testCluster { t.Helper(); return newHostsWith(t, Options{}) }
-
-func newHostsWith(t *testing.T, o Options) *testCluster {
+func newHosts(t *testing.T, o Options) *testCluster {
 	t.Helper()
 	o.Tree, o.Log, o.Logf = "../..", slog.New(slog.NewTextHandler(t.Output(), nil)), t.Logf
 	hosts, err := New(t.Context(), o)

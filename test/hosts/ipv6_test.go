@@ -10,7 +10,7 @@ import (
 
 // TestIPv6 runs a cluster whose hosts, load balancer and client have only IPv6 addresses.
 func TestIPv6(t *testing.T) {
-	h := newHostsWith(t, Options{IPv6: true, Package: *prebuilt})
+	h := newHosts(t, Options{IPv6: true, Package: *prebuilt})
 	if h == nil {
 		return
 	}

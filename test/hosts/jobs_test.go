@@ -22,7 +22,7 @@ const escape = `  - {name: escape, user: notes, timeout: 1s, command: [/bin/sh, 
 // TestJobs enqueues 10,000 short and 50 long jobs through the load balancer, while hosts lose
 // power, freeze and are cut off.
 func TestJobs(t *testing.T) {
-	h := newHostsWith(t, Options{Package: *prebuilt})
+	h := newHosts(t, Options{Package: *prebuilt})
 	if h == nil {
 		return
 	}

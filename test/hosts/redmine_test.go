@@ -27,7 +27,7 @@ func TestRedmine(t *testing.T) {
 	t.Parallel()
 	busy.RLock()
 	t.Cleanup(busy.RUnlock)
-	h := newHosts(t)
+	h := newHosts(t, Options{})
 	if h == nil {
 		return
 	}

@@ -62,7 +62,7 @@ func TestMajorUpgradeOfPostgres(t *testing.T) {
 func newClusterToUpgrade(t *testing.T, layers ...string) *testCluster {
 	t.Helper()
 	t.Setenv(lab.ReleaseVariable, lab.Bookworm.Name)
-	h := newHostsWith(t, Options{Package: *prebuilt})
+	h := newHosts(t, Options{Package: *prebuilt})
 	if h == nil {
 		return nil
 	}
