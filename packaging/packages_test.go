@@ -28,7 +28,10 @@ func TestPackages(t *testing.T) {
 	deb, rpm := only(t, dir, "understudy_1.0.0-1_*.deb"), only(t, dir, "understudy-1.0.0-1.*.rpm")
 	t.Run("lintian", func(t *testing.T) {
 		t.Parallel()
-		t.Log(command(t, "chrt", "--idle", "0", "lintian", "--allow-root", "--fail-on", "error", deb))
+		// These checks take most of the time. The first never gives an error, and the second looks for
+		// C libraries, which a build without cgo cannot have.
+		const skip = "--dont-check-part=binaries/spelling,libraries/embedded"
+		t.Log(command(t, "chrt", "--idle", "0", "lintian", "--allow-root", "--fail-on", "error", skip, deb))
 	})
 	t.Run("contents", func(t *testing.T) { contents(t, deb, rpm) })
 	t.Run("machine", func(t *testing.T) {
