@@ -64,6 +64,9 @@ func createToken(c *urfave.Context) error {
 	if warning := joinWarning(view, kind); warning != "" {
 		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
 	}
+	if err := membership.CheckStandbys(c.Context, view, kind, m.peers.Report); err != nil {
+		fmt.Fprintf(c.App.ErrWriter, "warning: %v. Until then, the join is refused\n", err)
+	}
 	pin, err := m.host.Certs.Pin()
 	if err != nil {
 		return err
@@ -104,7 +107,7 @@ func createToken(c *urfave.Context) error {
 }
 
 // joinWarning returns a warning if commits will wait for the clone of a joining host, or else "".
-// With more managers, the standbys that exist can confirm the commits.
+// With more managers, membership.CheckStandbys refuses such a join.
 func joinWarning(view cluster.View, kind cluster.Kind) string {
 	if view.SyncMode() != cluster.Strict || !kind.HasDatabase() || len(view.Managers()) != 1 {
 		return ""

@@ -26,6 +26,7 @@ type Admitter struct {
 	Address  netip.Addr   // the cluster's stable address, or zero
 	Certs    certs.Dir
 	Registry *registry.Client
+	Report   ReportFunc
 	Version  string
 	Log      *slog.Logger
 }
@@ -74,6 +75,11 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	}
 	if err := a.validate(view, r.Node); err != nil {
 		return api.JoinReply{}, err
+	}
+	if _, isRepeated := view.Nodes[r.Node.Name]; !isRepeated {
+		if err := CheckStandbys(ctx, view, r.Node.Kind, a.Report); err != nil {
+			return api.JoinReply{}, api.Errorf(http.StatusConflict, api.CodeFailed, "%v", err)
+		}
 	}
 	admission, err := a.admission(r)
 	if err != nil {

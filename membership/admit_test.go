@@ -13,8 +13,8 @@ import (
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
-// newAdmission returns the Admitter of a new cluster, and a runner's valid request.
-func newAdmission(t *testing.T, address string) (Admitter, api.JoinRequest) {
+// newAdmission returns the Admitter of a new cluster, and a valid request to join it.
+func newAdmission(t *testing.T, address string, kind cluster.Kind) (Admitter, api.JoinRequest) {
 	t.Helper()
 	ctx, now := t.Context(), time.Now()
 	a := Admitter{
@@ -25,12 +25,12 @@ func newAdmission(t *testing.T, address string) (Admitter, api.JoinRequest) {
 	must(t, a.Certs.NewGossipKey())
 	must(t, a.Registry.Store.CreateCluster(ctx, a.Cluster))
 
-	r := api.JoinRequest{Node: cluster.Node{Name: "r", Address: "10.0.0.2", Kind: cluster.Runner}, Secrets: map[string]string{}}
+	r := api.JoinRequest{Node: cluster.Node{Name: "r", Address: "10.0.0.2", Kind: kind}, Secrets: map[string]string{}}
 	r.TokenID, r.Secret = certs.NewSecret()
 	for _, holder := range registry.Holders() {
 		r.Secrets[string(holder)] = registry.NewSecret()
 	}
-	seal, err := Seal(a.Certs, r.TokenID, r.Secret, cluster.Runner)
+	seal, err := Seal(a.Certs, r.TokenID, r.Secret, kind)
 	must(t, err)
 	must(t, a.Registry.Tokens.Create(ctx, registry.Token{ID: r.TokenID, SecretHash: certs.HashSecret(r.Secret), Seal: seal, Created: now, Expires: now.Add(time.Hour)}))
 	secret, err := AdmissionSecret(a.Certs, r.TokenID, r.Secret)
@@ -43,7 +43,7 @@ func newAdmission(t *testing.T, address string) (Admitter, api.JoinRequest) {
 
 func TestRepeatedJoinKeepsTheRecord(t *testing.T) {
 	ctx, start := t.Context(), time.Now().Add(-time.Minute)
-	a, first := newAdmission(t, "127.10.14.41")
+	a, first := newAdmission(t, "127.10.14.41", cluster.Runner)
 	record := func() cluster.Node {
 		view, err := a.Registry.Store.View(ctx)
 		must(t, err)
@@ -78,7 +78,7 @@ func TestRepeatedJoinKeepsTheRecord(t *testing.T) {
 // A witness can write any record. The joining host passes the addresses to Consul, which would take
 // this one for a cloud provider's configuration.
 func TestAdmitRefusesForgedRecords(t *testing.T) {
-	a, r := newAdmission(t, "127.10.14.78")
+	a, r := newAdmission(t, "127.10.14.78", cluster.Runner)
 	must(t, a.Registry.Store.AddNode(t.Context(), cluster.Node{Name: "x", Kind: cluster.Runner, Address: "provider=k8s kubeconfig=/x"}))
 	if reply, err := a.Admit(t.Context(), r); err == nil {
 		t.Errorf("the reply has the members %+v, want an error", reply.Members)

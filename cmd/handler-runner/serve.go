@@ -37,7 +37,7 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 		Jobs: api.NewSocketClient(a.host.Layout.JobRunnerSocket()).Forward("job-runner"), Lease: h.Lease, Verdict: a.host.Verdict,
 		NewerConfig: a.host.ConfigHelper().Newer, HasLeft: h.HasLeft, Outdated: a.host.Certs.Outdated(),
 		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Cluster: a.host.Record.Info, Address: a.host.Config.Address.Addr(),
-			Certs: a.host.Certs, Registry: a.reg, Version: node.Version, Log: a.host.Log},
+			Certs: a.host.Certs, Registry: a.reg, Report: a.peers.Report, Version: node.Version, Log: a.host.Log},
 	}))
 	mux.Handle("/", status)
 	conf, err := a.host.ServerTLS()

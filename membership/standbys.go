@@ -1,0 +1,50 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/quorum"
+)
+
+// streamingTimeout limits the request for a standby's report. One that misses it does not stream.
+const streamingTimeout = 3 * time.Second
+
+// ReportFunc asks a member for its report.
+type ReportFunc func(context.Context, cluster.Node) (cluster.Report, error)
+
+// CheckStandbys returns an error if a new member would make commits wait for more standbys than
+// stream now. It lets the second manager pass, because no standby can stream before that one.
+func CheckStandbys(ctx context.Context, view cluster.View, kind cluster.Kind, report ReportFunc) error {
+	managers := view.Managers()
+	k := func(managers int) int { return quorum.Desired(view.SyncMode(), managers, nil).K }
+	needed := k(len(managers) + 1)
+	if !kind.HasDatabase() || len(managers) == 1 || needed == k(len(managers)) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, streamingTimeout)
+	defer cancel()
+	standbys := slices.DeleteFunc(managers, func(name string) bool { return name == view.Elected.Node })
+	missing := make([]string, len(standbys))
+	var asking sync.WaitGroup
+	for i, name := range standbys {
+		asking.Go(func() {
+			if r, err := report(ctx, view.Nodes[name]); err != nil || !r.Streaming {
+				missing[i] = name
+			}
+		})
+	}
+	asking.Wait()
+	missing = slices.DeleteFunc(missing, func(name string) bool { return name == "" })
+	if len(standbys)-len(missing) >= needed {
+		return nil
+	}
+	return fmt.Errorf("with sync_mode=strict, another manager would stop all commits: they would need %d standbys, "+
+		"and these do not stream: %s. First wait until they stream, or remove those that are gone with "+
+		"'understudy cluster nodes remove NAME'", needed, strings.Join(missing, ", "))
+}

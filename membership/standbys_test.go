@@ -1,0 +1,70 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// reportsOf answers for the nodes that stream, and for no other.
+func reportsOf(streaming ...string) ReportFunc {
+	return func(_ context.Context, n cluster.Node) (cluster.Report, error) {
+		if !slices.Contains(streaming, n.Name) {
+			return cluster.Report{}, errors.New("no answer")
+		}
+		return cluster.Report{Streaming: true}, nil
+	}
+}
+
+func TestOnlyAJoinThatStopsCommitsIsRefused(t *testing.T) {
+	names := []string{"a", "b", "c", "d", "e", "f"}
+	refused := []string{"strict manager 3/0", "strict manager 3/1", "strict manager 5/0", "strict manager 5/1", "strict manager 5/2"}
+	for _, mode := range []cluster.SyncMode{cluster.Strict, cluster.Available, cluster.Async} {
+		view := cluster.View{Info: &cluster.Info{Options: cluster.Options{"sync_mode": string(mode)}}, Nodes: map[string]cluster.Node{}}
+		view.Elected.Node = "a"
+		for i, name := range names {
+			view.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager}
+			for streaming := range i + 1 {
+				for _, kind := range []cluster.Kind{cluster.Manager, cluster.Runner, cluster.Witness} {
+					c := fmt.Sprintf("%s %s %d/%d", mode, kind, i+1, streaming)
+					err := CheckStandbys(t.Context(), view, kind, reportsOf(names[1:1+streaming]...))
+					if (err != nil) != slices.Contains(refused, c) {
+						t.Errorf("%s: got %v", c, err)
+					}
+				}
+			}
+		}
+	}
+}
+
+func TestAJoinThatStopsCommitsKeepsItsToken(t *testing.T) {
+	ctx := t.Context()
+	a, r := newAdmission(t, "127.10.14.49", cluster.Manager)
+	_, _, err := a.Registry.Store.SetOptions(ctx, cluster.Options{"sync_mode": "strict"})
+	must(t, err)
+	for i, name := range []string{"a", "b", "c"} {
+		must(t, a.Registry.Store.AddNode(ctx, cluster.Node{Name: name, Address: fmt.Sprint("10.0.1.", i+1), Kind: cluster.Manager}))
+	}
+	a.Report = reportsOf("b")
+	if _, err := a.Admit(ctx, r); err == nil || !strings.Contains(err.Error(), "nodes remove") {
+		t.Fatalf("got %v, want a refusal", err)
+	}
+	view, err := a.Registry.Store.View(ctx)
+	must(t, err)
+	if len(view.Nodes) != 3 {
+		t.Errorf("the members are %v", view.Managers())
+	}
+	a.Report = reportsOf("b", "c")
+	_, err = a.Admit(ctx, r)
+	must(t, err)
+
+	must(t, a.Registry.Store.AddNode(ctx, cluster.Node{Name: "d", Address: "10.0.1.4", Kind: cluster.Manager}))
+	if _, err := a.Admit(ctx, r); err != nil {
+		t.Errorf("a repeated join adds no manager, but is refused: %v", err)
+	}
+}
