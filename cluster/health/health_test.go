@@ -49,6 +49,12 @@ var alarmCases = []struct {
 	{"critical unprotected, warning offline b", func(s *Snapshot, _, b *Node) {
 		s.View.Info.Options, b.Online, b.Report = cluster.Options{"sync_mode": "strict"}, false, cluster.Report{}
 	}},
+	{"critical unprotected", func(s *Snapshot, a, _ *Node) { // the sync key keeps the lower k
+		s.View.Info.Options, a.Report.Quorum = cluster.Options{"sync_mode": "strict"}, cluster.Quorum{Members: []string{"b", "c"}, K: 2}
+	}},
+	{"", func(s *Snapshot, a, _ *Node) {
+		s.View.Info.Options, a.Report.Quorum = cluster.Options{"sync_mode": "strict"}, cluster.Quorum{Members: []string{"b", "c"}, K: 1}
+	}},
 	{"warning replication b", func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 }},
 	{"warning replication b", func(_ *Snapshot, _, b *Node) { b.Report.Streaming = false }},
 	{"critical application a", func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" }},
