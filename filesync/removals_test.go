@@ -254,6 +254,34 @@ func TestAWaitCoversAFileInPlaceOfAHeldDirectory(t *testing.T) {
 	}
 }
 
+// The active node cannot merge a file into a directory whose removal is held.
+func TestAWaitThatFailsNamesTheHold(t *testing.T) {
+	st, a, b := pair(t)
+	a.writeMany("d", 50)
+	a.sendTo(b)
+	b.stop()
+	a.write("d/0/unsent", "x")
+	a.sendTo()
+	a.stop()
+	b.run()
+	b.sendTo()
+	st.activate("b", 2)
+	inSync(t, 2, b)
+	must(t, os.RemoveAll(b.path("d")))
+	eventually(t, "the removal is held", func() bool { return len(b.report().Held) > 0 })
+	a.run()
+	eventually(t, "a offers its file", b.engine.isMerging)
+	err := b.wait(time.Second, a)
+	for _, want := range []string{"is held", "understudy files confirm /data", "understudy files refuse /data"} {
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("the wait returns %v, want %q", err, want)
+		}
+	}
+	_, err = b.engine.DecideRemoval(t.Context(), "/data", false)
+	must(t, err)
+	must(t, b.wait(time.Minute, a))
+}
+
 func TestARefusalNeedsThePlaceOfTheDirectory(t *testing.T) {
 	for name, moveAway := range map[string]func(link string) error{
 		"removed": os.Remove,

@@ -217,7 +217,7 @@ func (e *Engine) describeLag(nodes []string) string {
 	if e.isMerging() {
 		parts = append(parts, e.opts.Name+" still merges files from other nodes")
 	}
-	for _, c := range e.damageConditions() {
+	for _, c := range slices.Concat(e.folderStatus().held, e.damageConditions()) {
 		parts = append(parts, c.message)
 	}
 	return strings.Join(parts, "; ")
