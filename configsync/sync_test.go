@@ -140,6 +140,20 @@ func TestEditJustBeforeAHandOverIsKept(t *testing.T) {
 	b.has("secret", "two")
 }
 
+func TestEditJustBeforeAShutdownIsUndone(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	a.restart(SettleTime)
+	a.write("secret", "two", 0o640)
+	a.lead(1)
+	b.lead(2, a)
+	a.restart(0)
+	a.follow(b)
+	a.has("secret", "one")
+	a.has(a.reported("in place of")+"/secret", "two")
+}
+
 func TestLateEditOnAFormerActiveNodeIsUndone(t *testing.T) {
 	hosts := newHosts(t, "a", "b")
 	a, b := hosts[0], hosts[1]
