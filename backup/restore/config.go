@@ -83,7 +83,7 @@ func pathOf(r cluster.ConfigSnapshot, f cluster.ConfigFile) cluster.FilePath {
 }
 
 func (p *past) hasContent(f cluster.FileVersion, want []byte) bool {
-	file, err := openLive(p.Layout.Root, f)
+	file, _, err := openLive(p.Layout.Root, f)
 	if err != nil {
 		return false
 	}

@@ -10,11 +10,13 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/accounts"
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
@@ -37,7 +39,7 @@ func (p *past) fetch(ctx context.Context, files []cluster.FileVersion, to stage)
 			}
 			err = to.put(f, func() (io.ReadCloser, error) { return p.Peers.ReadVersion(ctx, view.Nodes[f.Node], f) })
 		case f.Node != "", f.ID == "": // the version of a link has its target
-			err = to.put(f, func() (io.ReadCloser, error) { return openLive(p.Layout.Root, f) })
+			err = to.put(f, func() (io.ReadCloser, error) { return openListed(p.Layout.Root, f) })
 		default:
 			byBackup[f.ID] = append(byBackup[f.ID], f)
 		}
@@ -124,15 +126,49 @@ func (p *past) unpack(ctx context.Context, id string, paths []cluster.FilePath, 
 	return nil
 }
 
-// openLive opens a file below a host's root, without following links.
-func openLive(dir string, f cluster.FileVersion) (io.ReadCloser, error) {
+// openLive opens a regular file below a host's root, without following links. It returns f with the
+// mode, owner and time of the open file. The application's user can rename a file that it cannot
+// read onto a listed name, and must not become its owner that way. Any other type counts as missing.
+func openLive(dir string, f cluster.FileVersion) (*os.File, cluster.FileVersion, error) {
+	root, err := tree.Open(dir)
+	if err != nil {
+		return nil, f, err
+	}
+	defer root.Close()
+	file, err := root.Read(relative(f.Path))
+	if err != nil {
+		return nil, f, err
+	}
+	info, err := tree.StatFile(file)
+	if err != nil || !info.Mode.IsRegular() {
+		_ = file.Close()
+		return nil, f, cmp.Or[error](err, &os.PathError{Op: "open", Path: file.Name(), Err: syscall.ENOENT})
+	}
+	f.Mode, f.Written = info.Mode, info.ModTime
+	if f.Owner == nil || f.Owner.UID != info.UID || f.Owner.GID != info.GID {
+		f.Owner = accounts.ByNumber(info.UID, info.GID)
+	}
+	return file, f, nil
+}
+
+// openListed returns the target of a link, or opens a file that still has its listed mode and owner.
+func openListed(dir string, f cluster.FileVersion) (io.ReadCloser, error) {
 	if !f.Mode.IsRegular() {
 		return io.NopCloser(strings.NewReader(string(f.Target))), nil
 	}
-	root, err := tree.Open(dir)
+	file, now, err := openLive(dir, f)
 	if err != nil {
 		return nil, err
 	}
-	defer root.Close()
-	return root.Read(relative(f.Path))
+	if was := describeAccess(f); describeAccess(now) != was {
+		_ = file.Close()
+		return nil, fmt.Errorf("it no longer has %s; repeat the command, and if that fails, undo the change", was)
+	}
+	return file, nil
+}
+
+// describeAccess returns the mode and the owner of a file.
+func describeAccess(f cluster.FileVersion) string {
+	owner := cmp.Or(f.Owner, &cluster.FileOwner{UID: -1, GID: -1})
+	return fmt.Sprintf("mode %v and owner %d:%d", f.Mode, owner.UID, owner.GID)
 }

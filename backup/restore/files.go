@@ -30,7 +30,11 @@ import (
 type stage string
 
 func (s stage) file(f cluster.FileVersion) string {
-	return filepath.Join(string(s), fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%q %d %d", f.Path, f.Size, f.Written.UnixNano()))))
+	key := fmt.Appendf(nil, "%q %d %d", f.Path, f.Size, f.Written.UnixNano())
+	if f.Node == "" && f.ID == "" { // the application can give its own file the size and time of a secret
+		key = append(key, describeAccess(f)...)
+	}
+	return filepath.Join(string(s), fmt.Sprintf("%x", sha256.Sum256(key)))
 }
 
 // lacks returns the files and links whose content is not in the stage.

@@ -201,7 +201,8 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 	for i, f := range files {
 		h.Show.Tick(fmt.Sprintf("%d of %d", i+1, len(files)))
 		if f.Mode.IsRegular() {
-			data, err := openLive(h.Layout.Root, f)
+			var data *os.File
+			data, f, err = openLive(h.Layout.Root, f)
 			if tree.IsMissing(err) {
 				continue
 			} else if err != nil {
