@@ -268,6 +268,9 @@ func contentsOf(at time.Time, before, after Listing, versions Versions) map[clus
 		c.mayHaveMoved = !c.inBefore && mayHaveMoved(at, f.Path, later, versions.Folders)
 		c.byCtime = c.hadArrived && !f.Changed.IsZero()
 		if !f.Changed.IsZero() && !f.Changed.After(at) {
+			if f.Mode.IsRegular() && (c.Mode != f.Mode || !sameOwner(c.Owner, f.Owner)) {
+				c.ID = f.ID // the earlier file may be a secret with the same size and mtime
+			}
 			c.Mode, c.Owner = f.Mode, f.Owner
 		}
 	}

@@ -47,6 +47,26 @@ func TestModeAndOwnerAtATime(t *testing.T) {
 	}
 }
 
+// The application can replace a secret with its own file of the same size and mtime.
+func TestDataComesWithItsModeAndOwner(t *testing.T) {
+	root, app := &cluster.FileOwner{User: "root"}, &cluster.FileOwner{User: "app"}
+	old := changed(file("/f/a", 1, 0), 1)
+	old.ID, old.Mode, old.Owner = "before", 0o600, root
+	for _, c := range []struct {
+		mode  fs.FileMode
+		owner *cluster.FileOwner
+		want  cluster.FilePath
+	}{{0o600, root, "before"}, {0o644, root, "after"}, {0o600, app, "after"}} {
+		later := changed(old, 15)
+		later.ID, later.Mode, later.Owner = "after", c.mode, c.owner
+		files, _ := FilesAt(minute(20), Listing{At: minute(10), Files: []cluster.FileVersion{old}},
+			Listing{At: minute(30), Files: []cluster.FileVersion{later}}, Versions{})
+		if files[0].ID != c.want {
+			t.Errorf("%v of %s: the data is from %s, want %s", c.mode, c.owner.User, files[0].ID, c.want)
+		}
+	}
+}
+
 func TestFilesAt(t *testing.T) {
 	type files = []cluster.FileVersion
 	a := func(written, replaced int) cluster.FileVersion { return file("/f/a", written, replaced) }
