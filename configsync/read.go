@@ -25,7 +25,8 @@ const (
 // neither copied nor deleted.
 var ignored = []string{tempName, "*~", ".*.sw?", ".#*", "#*#", "*.dpkg-*", "*.ucf-*", "*.rpmnew", "*.rpmsave"}
 
-func isIgnored(name string) bool {
+// IsIgnored reports whether the last element of a path names a temporary file or folder.
+func IsIgnored(name string) bool {
 	return slices.ContainsFunc(ignored, func(pattern string) bool {
 		matches, _ := filepath.Match(pattern, filepath.Base(name))
 		return matches
@@ -75,9 +76,9 @@ func (t tree) read() (files, error) {
 			return nil
 		case err != nil:
 			return err
-		case path != t.path && isIgnored(path) && d.IsDir():
+		case path != t.path && IsIgnored(path) && d.IsDir():
 			return filepath.SkipDir
-		case path != t.path && isIgnored(path):
+		case path != t.path && IsIgnored(path):
 			return nil
 		}
 		f, err := t.readFile(path, room)

@@ -25,7 +25,7 @@ func (t tree) check(want files) error {
 		if size += len(f.Content); size > maxBytes || i >= maxFiles {
 			return t.tooLarge()
 		}
-		plain := filepath.IsLocal(f.Name) && f.Name == filepath.Clean(f.Name) && !isIgnored(f.Name)
+		plain := filepath.IsLocal(f.Name) && f.Name == filepath.Clean(f.Name) && !IsIgnored(f.Name)
 		if i > 0 && (!plain || types[f.Name] != "" || types[filepath.Dir(f.Name)] != cluster.ConfigFolder) {
 			return fmt.Errorf("the revision has the invalid name %q", f.Name)
 		}

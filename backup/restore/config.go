@@ -11,6 +11,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -37,6 +38,23 @@ func (p *past) withRevisions(ctx context.Context, files []cluster.FileVersion) (
 	}
 	slices.SortFunc(files, func(a, b cluster.FileVersion) int { return cmp.Compare(a.Path, b.Path) })
 	return files, nil
+}
+
+// temporaryConfig selects what the revisions leave out under config:, unless a restore removes the
+// directory that holds it.
+func (h *Host) temporaryConfig(wanted []cluster.FileVersion) func(cluster.FileVersion) bool {
+	return func(f cluster.FileVersion) bool {
+		for _, etc := range h.Config.Etc {
+			for name := string(f.Path); strings.HasPrefix(name, etc.Path+"/"); name = path.Dir(name) {
+				dir := cluster.FilePath(path.Dir(name))
+				isParent := func(w cluster.FileVersion) bool { return w.Path == dir }
+				if configsync.IsIgnored(name) && slices.ContainsFunc(wanted, isParent) {
+					return true
+				}
+			}
+		}
+		return false
+	}
 }
 
 // isNewest reports whether the active node still has a revision.

@@ -86,6 +86,7 @@ func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, 
 	roots = roots.Among(wanted)
 	now, err := roots.Walk()
 	changes := backups.Diff(now, roots.Of(wanted)).Sparing(wanted, backup.MatchIgnored(ignored))
+	changes = changes.Sparing(wanted, h.temporaryConfig(wanted))
 	return changes.SparingOlder(wanted, h.folders(), spareUntil), err
 }
 

@@ -203,6 +203,31 @@ func TestRestoreTakesTheConfigurationOfItsTime(t *testing.T) {
 	}
 }
 
+// Revisions leave out temporary files, so their absence says nothing.
+func TestRestoreKeepsTemporaryFilesUnderConfig(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.Config.Etc = []config.EtcPath{{Path: "/etc/app"}}
+	h.Config.Files = []config.Folder{{Path: h.Layout.Root + "/data"}}
+	for _, dir := range []string{"/data", "/etc/app/d.dpkg-old", "/etc/app/new"} {
+		must(t, os.MkdirAll(h.Layout.Root+dir, 0o755))
+	}
+	wanted := []cluster.FileVersion{
+		{File: cluster.File{Path: "/data"}, Mode: os.ModeDir}, {File: cluster.File{Path: "/etc/app"}, Mode: os.ModeDir}}
+	for _, name := range []string{"/data/a~", "/etc/app/a~", "/etc/app/d.dpkg-old/a", "/etc/app/new/a~"} {
+		must(t, os.WriteFile(h.Layout.Root+name, nil, 0o644))
+	}
+	changes, err := h.changes(wanted, nil, time.Time{})
+	must(t, err)
+	var removed []string
+	for _, f := range changes.Remove {
+		removed = append(removed, string(f.Path))
+	}
+	if got := strings.Join(removed, " "); got != "/etc/app/new/a~ /etc/app/new /data/a~" {
+		t.Errorf("the restore removes %s", got)
+	}
+}
+
 // The application moves a file while the last backup runs, into a directory that restic has read.
 func TestFileThatVanishedDuringTheBackup(t *testing.T) {
 	t.Parallel()
