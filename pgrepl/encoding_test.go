@@ -155,6 +155,10 @@ func TestDumpKeepsTextOfEveryEncoding(t *testing.T) {
 		if !strings.Contains(table.String(), "\n"+value+"\n") {
 			t.Errorf("database %s lacks %q:\n%s", name, value, &table)
 		}
+		// Without it, a database of another encoding would not convert the text.
+		if set := "SET client_encoding = '" + strings.ToUpper(name) + "';"; !strings.Contains(table.String(), set) {
+			t.Errorf("the table of %s lacks %q:\n%s", name, set, &table)
+		}
 	}
 }
 

@@ -281,14 +281,17 @@ func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.W
 	env := append(pinned.Env("search_path"), "PGDATABASE="+database)
 	// Version 15 lacks --table-and-children. psql succeeds even if table is no valid name, because
 	// pg_dump may still accept it as a pattern.
-	var partitions strings.Builder
-	if err := s.client(ctx, command.Op{Label: "list the partitions of " + table, Out: &partitions, Env: env,
+	var out strings.Builder
+	if err := s.client(ctx, command.Op{Label: "list the partitions of " + table, Out: &out, Env: env,
 		Argv: []string{"psql", "-XAt0", "--set=table=" + table},
-		In:   strings.NewReader("select relid from pg_catalog.pg_partition_tree(pg_catalog.to_regclass(:'table'))")}); err != nil {
+		In: strings.NewReader(`show server_encoding;
+			select relid from pg_catalog.pg_partition_tree(pg_catalog.to_regclass(:'table'))`)}); err != nil {
 		return err
 	}
-	argv := []string{"pg_dump", "--strict-names", "--table=" + table}
-	for name := range strings.FieldsFuncSeq(partitions.String(), func(r rune) bool { return r == 0 }) {
+	// The server's own encoding converts nothing either, and tells the loading database what it gets.
+	encoding, partitions, _ := strings.Cut(out.String(), "\x00")
+	argv := []string{"pg_dump", "--strict-names", "--encoding=" + encoding, "--table=" + table}
+	for name := range strings.FieldsFuncSeq(partitions, func(r rune) bool { return r == 0 }) {
 		argv = append(argv, "--table="+name)
 	}
 	return s.client(ctx, command.Op{Label: "dump table " + table, Out: to, Env: env, Argv: argv})
