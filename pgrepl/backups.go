@@ -240,6 +240,9 @@ type Locale struct {
 	Collate  string `json:"collate"`
 	CType    string `json:"ctype"`
 
+	// ICU is the locale if ICU is the provider. It is empty in older snapshots.
+	ICU string `json:"icu_locale,omitempty"`
+
 	// The server's defaults, with which Load fills materialized views. A database's settings in the
 	// dump override them. Empty means PostgreSQL's default, as in older snapshots.
 	TimeZone   string `json:"timezone,omitempty"`
@@ -253,12 +256,15 @@ type Locale struct {
 }
 
 // localeSQL reads the defaults from the files, because a session has the settings of its database.
+// Version 17 renames daticulocale to datlocale.
 const localeSQL = `with files as (select lower(name) as name, setting, seqno from pg_file_settings where error is null)
 	select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype,
+		'icu_locale', case datlocprovider when 'i'
+			then coalesce(to_json(d)->>'datlocale', to_json(d)->>'daticulocale') end,
 		'data_checksums', current_setting('data_checksums')::boolean,
 		'timezone', (select setting from files where name = 'timezone' order by seqno desc limit 1),
 		'default_text_search_config', (select setting from files where name = 'default_text_search_config' order by seqno desc limit 1))
-	from pg_database where datname = 'postgres'`
+	from pg_database d where datname = 'postgres'`
 
 // login returns the arguments for a client program. It logs in as the superuser if the server is
 // not prepared for a cluster.

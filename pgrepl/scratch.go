@@ -302,6 +302,9 @@ func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.W
 func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 	initdb := []string{s.bin("initdb"), "--pgdata=" + s.DataDir,
 		"--username=" + s.Superuser, "--encoding=" + l.Encoding, "--lc-collate=" + l.Collate, "--lc-ctype=" + l.CType}
+	if l.ICU != "" {
+		initdb = append(initdb, "--locale-provider=icu", "--icu-locale="+l.ICU)
+	}
 	if l.HasDataChecksums {
 		initdb = append(initdb, "--data-checksums")
 	}

@@ -198,7 +198,7 @@ func TestLoadRefreshesViewsWithTheServersSettings(t *testing.T) {
 	wantRow(t, scratch, "shop", "1\t'katz':1")
 }
 
-func TestLoadKeepsDataChecksums(t *testing.T) {
+func TestLoadKeepsDataChecksumsAndICU(t *testing.T) {
 	t.Parallel()
 	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.71")
 	enable := exec.Command(pgtest.BinDir+"/pg_checksums", "--enable", "--no-sync", n.Instance.DataDir)
@@ -206,11 +206,21 @@ func TestLoadKeepsDataChecksums(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	activate(t, n)
+	n.sqlIn(t, "template1", "drop database postgres with (force)")
+	n.sqlIn(t, "template1", "create database postgres template template0 locale_provider icu icu_locale 'sv'")
+	n.sqlIn(t, "template1", "create database libc template template0 locale 'C'")
 	var dump bytes.Buffer
 	locale, err := n.Setup.Dump(ctxOf(t), &dump)
 	must(t, err)
-	dump.WriteString("\\connect postgres\ncreate table public.t as select current_setting('data_checksums');\n")
-	wantRow(t, n.load(t, locale, &dump), "postgres", "on")
+	for _, database := range []string{"postgres", "libc"} {
+		dump.WriteString("\\connect " + database + `
+			create table public.t as select current_setting('data_checksums'), string_agg(x, '' order by x)
+			from unnest('{ä,Z,a}'::text[]) x;
+`)
+	}
+	scratch := n.load(t, locale, &dump)
+	wantRow(t, scratch, "postgres", "on\taZä")
+	wantRow(t, scratch, "libc", "on\tZaä")
 }
 
 func TestDumpTableHasThePartitions(t *testing.T) {
