@@ -48,20 +48,22 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	saveFiles := func(ctx context.Context) error { return r.saveFiles(ctx, n) }
 	revoke := step{"revoke its tokens", func(ctx context.Context) error { return r.Registry.ACL.Revoke(ctx, name) }}
 	expel := step{"remove it from Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
+	checkQuorum := func(ctx context.Context) error { return r.checkQuorum(ctx, view, name) }
 	steps := []step{
-		{"check Consul's quorum", func(ctx context.Context) error { return r.checkQuorum(ctx, view, name) }},
+		{"check Consul's quorum", checkQuorum},
 		{"wait for its files", saveFiles},
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, name) }},
 		{"wait for its last files", saveFiles},
 		// A leader that leaves cannot remove itself from Raft. The last server would have no quorum.
 		{"move Consul's leader away", func(ctx context.Context) error { return r.Registry.Raft.TransferFrom(ctx, name) }},
+		{"check Consul's quorum again", checkQuorum}, // the waits can take minutes
 		{"write the tombstone", func(ctx context.Context) error { return r.writeTombstone(ctx, name) }},
 		revoke,
 		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
 		expel,
 	}
 	if r.Force {
-		steps = steps[1:]
+		steps = slices.DeleteFunc(steps, func(s step) bool { return strings.Contains(s.name, "quorum") })
 	}
 	if r.WaitFiles == nil {
 		steps = slices.DeleteFunc(steps, func(s step) bool { return strings.HasSuffix(s.name, " files") })
@@ -88,6 +90,9 @@ func (r Removal) checkQuorum(ctx context.Context, view cluster.View, name string
 	servers, err := r.Registry.Raft.Servers(ctx)
 	if err != nil {
 		return err
+	}
+	if !slices.ContainsFunc(servers, func(s registry.Server) bool { return s.Node == name }) {
+		return nil // it has no vote to lose, as when its join failed before Consul started
 	}
 	var strays []string
 	for _, s := range servers {
@@ -287,15 +292,12 @@ func (r Removal) agentKeepsRunning(ctx context.Context, name string) (bool, erro
 // The database stays as it is. Leave is idempotent.
 //
 // The units stay enabled, because only root can disable them. A marker file keeps them from
-// starting.
+// starting. Until leaveAndMark has written it, they start at a boot, and Leave stops them again.
 func Leave(ctx context.Context, h *node.Host, reg *registry.Client) error {
 	if h.Record.Removed {
 		return h.DeleteKeys()
 	}
 	deletePostgresKey(ctx, h)
-	if err := statefile.WriteText(h.Layout.Removed(), nil, 0o644); err != nil {
-		return err
-	}
 	units := h.Units()
 	leaving := packaging.Daemons()
 	if h.Record.Node.Kind == cluster.Manager {
@@ -309,10 +311,8 @@ func Leave(ctx context.Context, h *node.Host, reg *registry.Client) error {
 			return err
 		}
 	}
-	if s, err := units.State(ctx, consulUnit); err != nil || s.Active != cluster.No {
-		if err := reg.Agent.Leave(ctx); err != nil {
-			return err
-		}
+	if err := leaveAndMark(ctx, h, reg); err != nil {
+		return err
 	}
 	if err := units.Stop(ctx, consulUnit); err != nil {
 		return err
@@ -327,10 +327,32 @@ func Leave(ctx context.Context, h *node.Host, reg *registry.Client) error {
 	return h.DeleteKeys() // last, because handler-runner needs them to start until then
 }
 
-// deletePostgresKey must run before the marker file is written, which keeps postgres-helper from
-// starting. A failure does not stop the removal: the other managers already reject that key.
+// leaveAndMark makes the Consul agent leave, and writes the marker file. With that file, Consul's
+// unit deletes its data when the agent ends, and never starts again. So a server writes it only
+// when it is out of Raft. Until then, the other servers may have no quorum without it.
+func leaveAndMark(ctx context.Context, h *node.Host, reg *registry.Client) error {
+	mark := func() error { return statefile.WriteText(h.Layout.Removed(), nil, 0o644) }
+	if _, err := os.Stat(h.Layout.Removed()); err != nil && h.Record.Node.Kind.Votes() {
+		if err := h.Units().Start(ctx, consulUnit); err != nil { // a failed attempt ends the agent
+			return err
+		}
+		return reg.Raft.Leave(ctx, h.Record.Node.Address, mark)
+	}
+	if err := mark(); err != nil || isStopped(ctx, h, consulUnit) {
+		return err
+	}
+	return reg.Agent.Leave(ctx)
+}
+
+func isStopped(ctx context.Context, h *node.Host, unit string) bool {
+	s, err := h.Units().State(ctx, unit)
+	return err == nil && s.Active == cluster.No
+}
+
+// deletePostgresKey must run before postgres-helper is stopped. A failure does not stop the
+// removal: the other managers already reject that key.
 func deletePostgresKey(ctx context.Context, h *node.Host) {
-	if _, err := os.Stat(h.Layout.Removed()); err == nil || h.Record.Node.Kind != cluster.Manager {
+	if h.Record.Node.Kind != cluster.Manager || isStopped(ctx, h, helperUnit) {
 		return
 	}
 	if err := h.Helper().DeleteKey(ctx); err != nil {

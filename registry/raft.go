@@ -273,6 +273,51 @@ func (c *Raft) WaitVoter(ctx context.Context, node string) error {
 	}
 }
 
+// Leave is Agent.Leave for the local server, which has this IP address. It calls removed as soon as
+// Raft's configuration no longer lists the server, some seconds before the agent ends. If the agent
+// ends first, Leave fails: the others may need its vote, so the caller must start it and try again.
+// Leave does not begin while a listed server has no leader.
+func (c *Raft) Leave(ctx context.Context, address string, removed func() error) error {
+	listed, err := c.lists(ctx, address)
+	if err != nil {
+		return err
+	}
+	if listed && c.leaderAddress(ctx) == "" {
+		return errors.New("leave Consul: it has no leader, and may need this server's vote to elect one")
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- (&Agent{c.conn}).Leave(ctx) }()
+	for {
+		select {
+		case err := <-ended:
+			return cmp.Or(err, errors.New("leave Consul: no leader has removed this server from Raft"))
+		case <-time.After(leavePoll):
+		}
+		if listed, err := c.lists(ctx, address); err == nil && !listed {
+			err := removed()
+			return errors.Join(err, <-ended)
+		}
+	}
+}
+
+// leavePoll is well below leave_drain_time, the least that a server runs after it has left gossip.
+const leavePoll = 50 * time.Millisecond
+
+// lists reports whether the local server's copy of the Raft configuration has a server at this IP
+// address. It needs neither a leader nor a token.
+func (c *Raft) lists(ctx context.Context, address string) (bool, error) {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	peers, err := c.api.Status().PeersWithQueryOptions(reading(ctx))
+	if err != nil {
+		return false, failed("read the Raft peers", err)
+	}
+	return slices.ContainsFunc(peers, func(peer string) bool {
+		at, err := netip.ParseAddrPort(peer)
+		return err == nil && at.Addr().String() == address
+	}), nil
+}
+
 // RemovePeer removes a node's server from Raft, gossip and the catalog. Its agent must be stopped,
 // or it would rejoin. RemovePeer is idempotent. Retry after ErrUnavailable, because the removed
 // server may have been Consul's leader.
