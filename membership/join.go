@@ -38,7 +38,6 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 	if err := begin(ctx, h, "join", r); err != nil {
 		return err
 	}
-	h.Record.Node.Options = r.Options
 	if h.Record.Node.Kind == cluster.Witness {
 		h.Config = h.Config.ForWitness()
 	}

@@ -37,7 +37,7 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 		{"create the cluster's CA and this node's certificate", s.authority},
 		{"prepare PostgreSQL for replication", s.postgres},
 		{"start Consul", func(ctx context.Context) error { return startConsul(ctx, h) }},
-		{"record the cluster", func(ctx context.Context) error { return s.record(ctx, r.Options) }},
+		{recordStep, func(ctx context.Context) error { return s.record(ctx, r.Options) }},
 		{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, h) }},
 		{"become active", func(ctx context.Context) error {
 			return waitForState(ctx, h, func(r cluster.Report) bool { return r.Open })
@@ -45,6 +45,8 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 	}
 	return run(ctx, h, withConfigStep(h, steps, step{"record the configuration", s.recordConfig}), show)
 }
+
+const recordStep = "record the cluster"
 
 type starting struct {
 	h               *node.Host

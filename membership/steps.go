@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -153,6 +154,9 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	begun := len(rec.Done) > 1
 	switch {
 	case !begun:
+		if command == "join" {
+			n.Options = r.Options
+		}
 		*rec = node.Record{Command: command, Node: n}
 		if hadPostgres { // the host is no longer bound to that version
 			h.Config, err = config.Load(h.Layout.Root)
@@ -164,6 +168,21 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 		return fmt.Errorf("an unfinished 'understudy cluster %s --kind %s' is on this host; repeat it with that kind", command, rec.Node.Kind)
 	case r.Name != "" && r.Name != rec.Node.Name || r.Address != "" && r.Address != rec.Node.Address:
 		return fmt.Errorf("an unfinished 'understudy cluster %s' as %s at %s is on this host; repeat it with that name and address", command, rec.Node.Name, rec.Node.Address)
+	case command == "join":
+		return checkSameOptions(command, r.Options, rec.Node.Options)
+	case slices.Contains(rec.Done, recordStep):
+		return checkSameOptions(command, r.Options, rec.Info.Options)
+	}
+	return nil
+}
+
+// checkSameOptions rejects an option that comes too late, because Consul already has the options.
+func checkSameOptions(command string, given, recorded cluster.Options) error {
+	for _, name := range slices.Sorted(maps.Keys(given)) {
+		if given[name] != recorded[name] {
+			return fmt.Errorf("an unfinished 'understudy cluster %s' has recorded its options without %s=%s; "+
+				"repeat it without --options, and set that option afterwards", command, name, given[name])
+		}
 	}
 	return nil
 }
