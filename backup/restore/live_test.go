@@ -117,3 +117,11 @@ func TestRestoreKeepsTheOwnerOfALiveFile(t *testing.T) {
 		}
 	})
 }
+
+// The walk and the open file must agree on the bits above the permissions.
+func TestRestoreTakesALiveFileWithSpecialBits(t *testing.T) {
+	r := newRivals(t)
+	must(t, os.Chmod(r.own, 0o750|os.ModeSetuid|os.ModeSetgid|os.ModeSticky))
+	own, _ := r.list(t)
+	must(t, (&past{Host: r.Host}).fetch(t.Context(), []cluster.FileVersion{own}, stage(t.TempDir())))
+}
