@@ -203,13 +203,13 @@ func (j *judge) cluster() {
 
 func (j *judge) protection() {
 	const remedy = "Bring a standby back, or join a new one."
+	const inStrict = "Bring a standby back, or remove a manager that is gone with 'understudy cluster nodes remove'."
 	settings, needed := j.Node(j.active).Report.Settings, j.Node(j.active).Report.Quorum.K
 	switch mode, none := j.View.SyncMode(), len(j.Standbys()) == 0; {
 	case mode == cluster.Strict && none:
-		j.add(Unprotected, "", Critical, remedy, "no standby streams, so commits on %s wait", j.active)
+		j.add(Unprotected, "", Critical, inStrict, "no standby streams, so commits on %s wait", j.active)
 	case mode == cluster.Strict && len(j.Standbys()) < needed: // the sync key may still have a lower k
-		j.add(Unprotected, "", Critical, "Bring a standby back, or remove a manager that is gone with 'understudy cluster nodes remove'.",
-			"fewer than %d standbys stream, so commits on %s wait", needed, j.active)
+		j.add(Unprotected, "", Critical, inStrict, "fewer than %d standbys stream, so commits on %s wait", needed, j.active)
 	case mode == cluster.Async && none, mode == cluster.Available && j.View.Sync.K == 0:
 		j.add(Unprotected, "", Critical, remedy, "no synchronous standby is left: new commits are on %s alone", j.active)
 	case mode == cluster.Strict && j.View.Sync.K == 0:

@@ -392,3 +392,15 @@ func TestLostStateNamesElectionsOnlyForAManager(t *testing.T) {
 		}
 	}
 }
+
+// In strict, a fourth manager cannot join while no standby streams.
+func TestRemedyInStrictIsNoJoin(t *testing.T) {
+	s := healthy()
+	s.View.Info.Options = cluster.Options{"sync_mode": "strict"}
+	for i := range s.Nodes {
+		s.Nodes[i].Report.Streaming = false
+	}
+	if got := Alarms(s)[0]; got.Kind != Unprotected || strings.Contains(got.Remedy, "join") {
+		t.Errorf("got %+v", got)
+	}
+}

@@ -30,7 +30,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No standby of {{ $labels.cluster }} confirms commits
-          description: Bring a standby back, or join a new one.
+          description: Bring a standby back, or remove a manager that is gone and join a new one.
       - alert: UnderstudyCutOff
         expr: understudy_cut_off == 1 or understudy_consul_reachable == 0
         for: 30s
