@@ -98,7 +98,7 @@ func (b *Backups) Checksums(ctx context.Context) (all []backups.Checksums, err e
 	defer wrap(&err, "compute checksums of the tables")
 	var names []string
 	if err := b.sessions.row(ctx, `select array_agg(datname::text order by pg_database_size(oid)) from pg_database
-		where datallowconn and not datistemplate`, nil, &names); err != nil {
+		where `+connectable+` and not datistemplate`, nil, &names); err != nil {
 		return nil, err
 	}
 	budget := int64(checksumBytes)

@@ -90,6 +90,8 @@ func TestChecksumsDependOnRowsButNotOnTheirOrder(t *testing.T) {
 	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.97")
 	n.sql(t, `create table a as values (e'x\ny'), (repeat('z', 100000)), (null); create table b as table a order by 1 desc;
 		create table c as values (e'y\nx'), (repeat('z', 100000)), (null)`)
+	n.sql(t, "create database invalid") // must not fail the others
+	n.sql(t, invalidate)
 	all, err := n.Backups.Checksums(ctxOf(t))
 	must(t, err)
 	sums := all[0].Tables

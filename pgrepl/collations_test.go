@@ -20,7 +20,7 @@ func TestCheckCollationsFindsMissingLocale(t *testing.T) {
 	n.Env = []string{"LOCPATH=" + locales}
 	activate(t, n)
 	n.sql(t, "create database invalid")
-	n.sql(t, "update pg_database set datconnlimit = -2 where datname = 'invalid'")
+	n.sql(t, invalidate)
 	n.sql(t, "create database shop template template0 locale 'xx_XX.UTF-8'")
 
 	must(t, os.Rename(locales+"/xx_XX.UTF-8", locales+"/gone"))

@@ -29,11 +29,15 @@ const divergencePrefix = slotPrefix + "_divergence_"
 
 const divergenceSlots = `from pg_replication_slots where slot_type = 'logical' and starts_with(slot_name, '` + divergencePrefix + `')`
 
+// connectable is true for a row of pg_database that accepts sessions. An interrupted DROP DATABASE
+// leaves an invalid database, which has the connection limit -2.
+const connectable = `(datallowconn and datconnlimit <> -2)`
+
 // databasesSQL lists the databases that clients can write to, each with its slot.
 const databasesSQL = `select d.oid::bigint, d.datname, '` + divergencePrefix + `' || d.oid, coalesce(s.wal_status, ''),
 	coalesce(s.confirmed_flush_lsn::text, '')
 	from pg_database d left join pg_replication_slots s on s.slot_name = '` + divergencePrefix + `' || d.oid
-	where d.datallowconn and not d.datistemplate order by d.oid`
+	where ` + connectable + ` and not d.datistemplate order by d.oid`
 
 // database is a database and its logical slot.
 type database struct {
@@ -203,7 +207,7 @@ func setReplicaIdentity(ctx context.Context, c *pgx.Conn) error {
 
 // Advance advances the logical slots to an LSN that every member has confirmed. Earlier
 // changes can no longer be lost, so their WAL is released. It also creates missing slots, and drops
-// those of databases that have become templates or were closed. On a standby the error wraps
+// those of databases that have become templates or accept no sessions. On a standby the error wraps
 // ErrStandby.
 func (dv *Divergence) Advance(ctx context.Context, to wal.LSN) error {
 	list, err := dv.databases(ctx)
@@ -212,7 +216,7 @@ func (dv *Divergence) Advance(ctx context.Context, to wal.LSN) error {
 	}
 	var errs []error
 	if err := dv.sessions.sql(ctx, `select pg_drop_replication_slot(slot_name) `+divergenceSlots+`
-		and not active and datoid in (select oid from pg_database where datistemplate or not datallowconn)`); err != nil {
+		and not active and datoid in (select oid from pg_database where datistemplate or not `+connectable+`)`); err != nil {
 		errs = append(errs, fmt.Errorf("drop the logical slots of templates and closed databases: %w", err))
 	}
 	for _, d := range list {

@@ -24,6 +24,9 @@ const prologue = `create table keyed (id int primary key, body text, big text, n
 	insert into keyed select g, 'row ' || g from generate_series(1, 10) g;
 	insert into bare values (1, 'one'), (2, null), (2, null)`
 
+// invalidate leaves the database "invalid" as an interrupted DROP DATABASE does.
+const invalidate = "update pg_database set datconnlimit = -2 where datname = 'invalid'"
+
 // writes are the statements that the losing node commits, one transaction each.
 var writes = []string{
 	`insert into keyed values (11, 'it''s ] new\', null, 1.50, '{a,"b c"}', true, '2026-01-02 03:04:05.678+01')`,
@@ -132,7 +135,7 @@ func TestExport(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			ctx := ctxOf(t)
-			a, b, fork := newDiverged(t, fmt.Sprintf("127.62.2.%d", i+1))
+			a, b, fork := newDiverged(t, fmt.Sprintf("127.62.2.%d", i+1), "create database invalid", invalidate)
 			a.writeAll(t, writes)
 			times, err := a.Divergence.CommitTimes(ctx, fork.LSN)
 			must(t, err)
@@ -414,7 +417,9 @@ func TestAdvanceDropsSlotsOfClosedDatabases(t *testing.T) {
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.53")
 	a.sql(t, "create database model")
 	a.sql(t, "create database closed")
+	a.sql(t, "create database invalid")
 	must(t, a.Divergence.Keep(ctxOf(t)))
+	a.sql(t, invalidate)
 	a.sql(t, "alter database model is_template true; alter database closed allow_connections false")
 	must(t, a.Divergence.Advance(ctxOf(t), 1))
 	if got := a.query(t, "select string_agg(database, ' ') from pg_replication_slots"); got != "postgres" {

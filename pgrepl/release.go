@@ -95,7 +95,7 @@ func (s *Setup) dropOwn(ctx context.Context, server *private) error {
 	if _, err := c.Exec(ctx, endDrill); err != nil {
 		return err
 	}
-	rows, err := c.Query(ctx, "select datname from pg_database where datallowconn order by datname = 'postgres', 1")
+	rows, err := c.Query(ctx, "select datname from pg_database where "+connectable+" order by datname = 'postgres', 1")
 	if err != nil {
 		return err
 	}

@@ -146,6 +146,8 @@ func TestReleaseRestoresOriginals(t *testing.T) {
 	must(t, a.Access.OpenDrill(ctx))
 	a.sql(t, "create table notes as select 1 n")
 	a.sql(t, "create schema understudy authorization understudy")
+	a.sql(t, "create database invalid")
+	a.sql(t, invalidate)
 	b := newStandby(t, ca, "node-b", "127.10.2.12", a)
 	if err := a.Setup.Release(ctx); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("Release of a running server: got %v, want ErrRunning", err)
