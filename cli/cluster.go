@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"strings"
 	"time"
@@ -72,6 +73,7 @@ func startCommand() *urfave.Command {
 			if err := membership.Start(ctx, h, r, newProgress(c).Step); err != nil {
 				return withNextStep(err, "start", h)
 			}
+			printWarnings(out(c), walRoomWarning(ctx, h))
 			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\nNext, run 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on each other host.\n",
 				h.Record.Node.Name, h.Record.Info.ID, h.Record.Node.Address)
 			return nil
@@ -132,9 +134,7 @@ func joinCommand() *urfave.Command {
 				became = string(kind)
 			}
 			fmt.Fprintf(out(c), "%s is a %s of cluster %s.\n", h.Record.Node.Name, became, h.Record.Info.ID)
-			if warning := collationWarning(ctx, h); warning != "" {
-				fmt.Fprintf(out(c), "Warning: %s.\n", warning)
-			}
+			printWarnings(out(c), collationWarning(ctx, h), walRoomWarning(ctx, h))
 			return nil
 		},
 	}
@@ -150,6 +150,41 @@ func withJoinTimeout(c *urfave.Context, r *membership.Request) (context.Context,
 	}
 	r.StepTimeout = joinStepTimeout
 	return context.WithCancel(c.Context)
+}
+
+// printWarnings prints those that are not empty.
+func printWarnings(w io.Writer, warnings ...string) {
+	for _, warning := range warnings {
+		if warning != "" {
+			fmt.Fprintf(w, "Warning: %s.\n", warning)
+		}
+	}
+}
+
+// walRoomWarning is empty unless this host's disk is known to be too small for the WAL that
+// PostgreSQL may keep. Only root and PostgreSQL's user can find that out.
+func walRoomWarning(ctx context.Context, h *node.Host) string {
+	if !h.Record.Node.Kind.HasDatabase() {
+		return ""
+	}
+	pg, err := h.Postgres()
+	if err != nil {
+		return ""
+	}
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	done := make(chan string, 1)
+	go func() { // doctor must also answer if the disk hangs
+		defer pg.Close()
+		warning, _ := pg.Settings.CheckRoomForWAL(ctx)
+		done <- warning
+	}()
+	select {
+	case warning := <-done:
+		return warning
+	case <-ctx.Done():
+		return ""
+	}
 }
 
 // collationWarning is empty unless this host may sort text differently from the database's indexes.
