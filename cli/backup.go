@@ -28,8 +28,10 @@ func backupCommand() *urfave.Command {
 		Name: "backup", Usage: "back up the database, the files and the configuration",
 		Subcommands: []*urfave.Command{
 			{Name: "create", Usage: "take a backup now; the first one also turns on the schedules and WAL archiving", Action: onManager(createBackup),
-				Flags:     []urfave.Flag{&urfave.BoolFlag{Name: "take-over", Usage: "use a repository that belonged to another cluster, or an empty one in the place of the former"}},
-				UsageText: "understudy backup create [--take-over]\n\nA standby does the work, and continues if you interrupt the command.\n\nexample: understudy backup create"},
+				Flags: []urfave.Flag{&urfave.BoolFlag{Name: "take-over",
+					Usage: "use a repository that belonged to another cluster, or an empty one in the place of the former"}},
+				UsageText: "understudy backup create [--take-over]\n\n" +
+					"A standby does the work, and continues if you interrupt the command.\n\nexample: understudy backup create"},
 			{Name: "list", Usage: "list the backups, and the times that can be restored", Action: listBackups,
 				Flags:     []urfave.Flag{jsonFlag(), &urfave.BoolFlag{Name: "all", Usage: "list every backup of files"}},
 				UsageText: "understudy backup list [--all] [--json]\n\nexample: understudy backup list"},
@@ -38,7 +40,8 @@ func backupCommand() *urfave.Command {
 			{Name: "delete", Usage: "delete a backup, and those that depend on it", ArgsUsage: "ID", Action: onManager(deleteBackup, "ID"),
 				Flags:     []urfave.Flag{&urfave.BoolFlag{Name: "yes", Usage: "confirm the deletion"}},
 				UsageText: "understudy backup delete --yes ID\n\nexample: understudy backup delete --yes 20261224-020004F"},
-			{Name: "schedule", Usage: "show or change when backups and drills run, and show how they ended", Flags: schedules, Action: onManager(scheduleBackups),
+			{Name: "schedule", Usage: "show or change when backups and drills run, and show how they ended",
+				Flags: schedules, Action: onManager(scheduleBackups),
 				UsageText: "understudy backup schedule [--database SCHEDULE] [--files SCHEDULE] [--wal SCHEDULE] [--drill SCHEDULE]\n\n" +
 					"A SCHEDULE has the five fields of a crontab line, or looks like \"@every 15m\". Its times are in UTC,\nunless it begins with a zone.\n\n" +
 					"example: understudy backup schedule --database \"TZ=Europe/Berlin 30 3 * * *\" --files \"@every 5m\""},

@@ -23,7 +23,8 @@ func certsCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "certs", Usage: "show and rotate certificates",
 		Subcommands: []*urfave.Command{
-			{Name: "show", Usage: "show when the certificates of the members, their PostgreSQL and the CA expire", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showCerts),
+			{Name: "show", Usage: "show when the certificates of the members, their PostgreSQL and the CA expire",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showCerts),
 				UsageText: "understudy certs show [--json]\n\nexample: understudy certs show"},
 			{Name: "rotate", Usage: "give members new certificates, without a restart or a failover", ArgsUsage: "[NAME...]",
 				Flags: []urfave.Flag{
@@ -32,9 +33,12 @@ func certsCommand() *urfave.Command {
 					&urfave.BoolFlag{Name: "offline", Usage: "renew only this host's certificate, after it has expired or its key was lost"},
 					timeoutFlag(120 * time.Second)},
 				Action: rotateCerts,
-				UsageText: "understudy certs rotate [options] [NAME...]\n\nWithout NAME, the command rotates the certificates of all members in turn.\nMembers also renew their certificates automatically, after two thirds of the lifetime.\n\n" +
+				UsageText: "understudy certs rotate [options] [NAME...]\n\n" +
+					"Without NAME, the command rotates the certificates of all members in turn.\n" +
+					"Members also renew their certificates automatically, after two thirds of the lifetime.\n\n" +
 					"With --ca the cluster gets a new CA first. Every member must answer.\nExisting join tokens are no longer valid afterwards.\n\n" +
-					"example: understudy certs rotate alpha\n         understudy certs rotate --ca\n         understudy certs rotate --gossip\n         sudo understudy certs rotate --offline"},
+					"example: understudy certs rotate alpha\n         understudy certs rotate --ca\n" +
+					"         understudy certs rotate --gossip\n         sudo understudy certs rotate --offline"},
 		},
 	}
 }
@@ -161,7 +165,8 @@ func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
 		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'understudy cluster nodes remove %s' on a manager, then join this host again.\n",
 			name, own.NotAfter.Format(time.DateOnly), name)
 	default:
-		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'sudo understudy certs rotate --offline' to renew it.\n", name, own.NotAfter.Format(time.DateOnly))
+		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'sudo understudy certs rotate --offline' to renew it.\n",
+			name, own.NotAfter.Format(time.DateOnly))
 	}
 }
 
@@ -275,6 +280,7 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(out(c), "%s has a new certificate, valid until %s. Do the same on the other managers.\n", h.Record.Node.Name, now.NotAfter.Format(time.DateOnly))
+	fmt.Fprintf(out(c), "%s has a new certificate, valid until %s. Do the same on the other managers.\n",
+		h.Record.Node.Name, now.NotAfter.Format(time.DateOnly))
 	return nil
 }

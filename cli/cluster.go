@@ -36,7 +36,8 @@ func clusterCommand() *urfave.Command {
 
 func identityFlags() []urfave.Flag {
 	return []urfave.Flag{
-		&urfave.StringFlag{Name: "cluster-host-ip", Usage: "the `IP` address at which the other members reach this host (default: node.address of understudy.yaml)"},
+		&urfave.StringFlag{Name: "cluster-host-ip",
+			Usage: "the `IP` address at which the other members reach this host (default: node.address of understudy.yaml)"},
 		&urfave.StringFlag{Name: "cluster-node-name", Usage: "the `NAME` of this node (default: derived from its address)"},
 		optionsFlag(),
 	}
@@ -65,7 +66,8 @@ func startCommand() *urfave.Command {
 				return err
 			}
 			if p, _ := (&restore.Host{Host: h}).Unfinished(); p != nil && !h.Record.Member {
-				return errors.New("a restore on this host is not finished; continue it with 'understudy restore --yes', or give it up with 'understudy restore --cancel'")
+				return errors.New("a restore on this host is not finished; " +
+					"continue it with 'understudy restore --yes', or give it up with 'understudy restore --cancel'")
 			}
 			r.DiscardUnlogged = c.Bool("discard-unlogged")
 			ctx, cancel := withTimeout(c)
@@ -74,7 +76,8 @@ func startCommand() *urfave.Command {
 				return withNextStep(err, "start", h)
 			}
 			printWarnings(out(c), walRoomWarning(ctx, h))
-			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\nNext, run 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on each other host.\n",
+			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\n"+
+				"Next, run 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on each other host.\n",
 				h.Record.Node.Name, h.Record.Info.ID, h.Record.Node.Address)
 			return nil
 		},
@@ -85,7 +88,8 @@ func joinCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "join", Usage: "add this empty host to a cluster, as a standby, a runner or a witness", ArgsUsage: "[ADDRESS]...",
 		UsageText: "understudy cluster join [options] --token-file FILE [ADDRESS]...\n\nRun 'understudy cluster token create' on a manager to get a token.\n" +
-			"ADDRESS is the IP address of any manager. With several, the command takes the first that answers.\nWithout one, it looks for the cluster on the local network.\n\n" +
+			"ADDRESS is the IP address of any manager. With several, the command takes the first that answers.\n" +
+			"Without one, it looks for the cluster on the local network.\n\n" +
 			"example: understudy cluster join --cluster-host-ip 10.0.0.2 --cluster-node-name beta --token-file - 10.0.0.1\n" +
 			"         understudy cluster join --cluster-host-ip 10.0.0.4 --kind runner --token-file /root/token 10.0.0.1 10.0.0.2\n" +
 			"         understudy cluster join --cluster-host-ip 10.0.0.3 --kind witness --token-file -",
@@ -93,9 +97,13 @@ func joinCommand() *urfave.Command {
 			&urfave.DurationFlag{Name: "timeout", Usage: "give up after this `TIME`; an unfinished clone then starts again when you repeat the command",
 				DefaultText: "no limit for the clone, " + joinStepTimeout.String() + " for each other step"},
 			&urfave.StringFlag{Name: "token-file", Usage: "read the join token from `FILE`; - is standard input"},
-			&urfave.StringFlag{Name: "token", Usage: "the join `TOKEN`; every user of this host can read command lines, so prefer --token-file", EnvVars: []string{"UNDERSTUDY_TOKEN"}},
+			&urfave.StringFlag{Name: "token",
+				Usage:   "the join `TOKEN`; every user of this host can read command lines, so prefer --token-file",
+				EnvVars: []string{"UNDERSTUDY_TOKEN"}},
 			&urfave.BoolFlag{Name: "from-backup", Usage: "restore the database from the backups instead of copying it from the active node"},
-			&urfave.StringFlag{Name: "kind", Usage: "`KIND` of member: manager; runner, which has no database; or witness, which only votes (default: node.kind of understudy.yaml)"}),
+			&urfave.StringFlag{Name: "kind",
+				Usage: "`KIND` of member: manager; runner, which has no database; or witness, which only votes " +
+					"(default: node.kind of understudy.yaml)"}),
 		Action: func(c *urfave.Context) error {
 			args, err := lateflags.Args(c)
 			if err != nil {
@@ -297,7 +305,8 @@ func openManager(c *urfave.Context) (*member, error) {
 		return nil, err
 	}
 	self := m.host.Record.Node
-	return nil, fmt.Errorf("%s is a %s and may not change the cluster; run the command on a manager: %s", self.Name, self.Kind, strings.Join(view.Managers(), ", "))
+	return nil, fmt.Errorf("%s is a %s and may not change the cluster; run the command on a manager: %s",
+		self.Name, self.Kind, strings.Join(view.Managers(), ", "))
 }
 
 func (m *member) close() { m.reg.Close() }
@@ -367,7 +376,8 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 func withVotersHint(err error, v cluster.VerdictReport) error {
 	if v.UnusableLeader != "" && v.UnusableLeader != cluster.AnyLeader { // the error may be a timeout
 		return fmt.Errorf("%w\nConsul's leader is on %s. This node hears it, but gets no answers. Check the firewall and the MTU between them. "+
-			"If no node is active, run 'systemctl stop understudy-consul' on %[2]s; see \"Consul's leader does not answer\" in docs/guides/troubleshooting.md", err, v.UnusableLeader)
+			"If no node is active, run 'systemctl stop understudy-consul' on %[2]s; "+
+			"see \"Consul's leader does not answer\" in docs/guides/troubleshooting.md", err, v.UnusableLeader)
 	}
 	if len(v.Reached) == 0 || !errors.Is(err, registry.ErrUnavailable) {
 		return err
@@ -403,7 +413,8 @@ func active(v cluster.View) (cluster.Node, error) {
 	case ok:
 		return n, nil
 	case v.Paused():
-		return n, fmt.Errorf("%w with the lock, and a pause elects none; fix what 'understudy cluster check' reports, or run 'understudy cluster resume'", errNoActive)
+		return n, fmt.Errorf("%w with the lock, and a pause elects none; "+
+			"fix what 'understudy cluster check' reports, or run 'understudy cluster resume'", errNoActive)
 	}
 	return n, fmt.Errorf("%w at the moment; see 'understudy cluster nodes list'", errNoActive)
 }

@@ -30,18 +30,22 @@ func divergenceCommand() *urfave.Command {
 				UsageText: "understudy divergence show [--json] ID\n\nexample: understudy divergence show 20261121T081500Z-beta-epoch5"},
 			{Name: "export", Usage: "print every change of an export, one per line", ArgsUsage: "ID", Action: exportDivergence,
 				Flags: []urfave.Flag{
-					&urfave.StringFlag{Name: "format", Value: "jsonl", Usage: "`FORMAT`: jsonl, or sql to review and run by hand; sql does not check for conflicts"},
+					&urfave.StringFlag{Name: "format", Value: "jsonl",
+						Usage: "`FORMAT`: jsonl, or sql to review and run by hand; sql does not check for conflicts"},
 					&urfave.StringFlag{Name: "output", Usage: "write to a new `FILE` (default: standard output)"}},
 				UsageText: "understudy divergence export [--format jsonl|sql] [--output FILE] ID\n\n" +
 					"example: understudy divergence export --format sql --output lost.sql 20261121T081500Z-beta-epoch5"},
 			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the transactions that have none", ArgsUsage: "ID",
 				Flags: []urfave.Flag{jsonFlag(),
 					&urfave.BoolFlag{Name: "yes", Usage: "apply the changes (default: dry run)"},
-					&urfave.BoolFlag{Name: "allow-broken-references", Usage: "apply even if an insert or a change of a key is left out, the export is incomplete, or a foreign key is violated; rows may then refer to the wrong row"},
+					&urfave.BoolFlag{Name: "allow-broken-references",
+						Usage: "apply even if an insert or a change of a key is left out, the export is incomplete, " +
+							"or a foreign key is violated; rows may then refer to the wrong row"},
 					timeoutFlag(900 * time.Second)},
 				Action: onMember(applyDivergence, "ID"),
 				UsageText: "understudy divergence apply [--yes] [--allow-broken-references] [--json] ID\n\n" +
-					"Run this on the active node. The command skips each transaction that has a conflict.\nWith --yes, the exit code is 1 if it skipped any.\n\n" +
+					"Run this on the active node. The command skips each transaction that has a conflict.\n" +
+					"With --yes, the exit code is 1 if it skipped any.\n\n" +
 					"example: understudy divergence apply 20261121T081500Z-beta-epoch5"},
 		},
 	}
@@ -140,7 +144,10 @@ func listDivergences(c *urfave.Context, m *member, _ []string) error {
 	return show(c, list, func(w io.Writer) {
 		var lines [][]string
 		for _, h := range list {
-			lines = append(lines, []string{h.ID, h.HeldBy, clock(h.First), clock(h.Last), strconv.Itoa(h.Transactions), strconv.Itoa(h.Changes), completeness(h.Summary)})
+			lines = append(lines, []string{
+				h.ID, h.HeldBy, clock(h.First), clock(h.Last),
+				strconv.Itoa(h.Transactions), strconv.Itoa(h.Changes), completeness(h.Summary),
+			})
 		}
 		table(w, "ID HELD_BY FIRST LAST TRANSACTIONS CHANGES EXPORTED", lines)
 	})
@@ -178,7 +185,10 @@ func printDivergence(w io.Writer, h heldExport) {
 	if len(h.Tables) > 0 {
 		var lines [][]string
 		for _, t := range h.Tables {
-			lines = append(lines, []string{printable(t.Database), printable(t.Schema + "." + t.Name), strconv.Itoa(t.Inserts), strconv.Itoa(t.Updates), strconv.Itoa(t.Deletes), strconv.Itoa(t.Truncates)})
+			lines = append(lines, []string{
+				printable(t.Database), printable(t.Schema + "." + t.Name),
+				strconv.Itoa(t.Inserts), strconv.Itoa(t.Updates), strconv.Itoa(t.Deletes), strconv.Itoa(t.Truncates),
+			})
 		}
 		fmt.Fprintln(w)
 		table(w, "DATABASE TABLE INSERTS UPDATES DELETES TRUNCATES", lines)
@@ -194,7 +204,8 @@ func printDivergence(w io.Writer, h heldExport) {
 		if what == "" {
 			what = "entries of " + strings.Join(s.Catalogs, ", ")
 		}
-		fmt.Fprintf(w, "\nthe schema of %s was changed at %s and is not exported: %s", printable(cmp.Or(s.Database, "the server")), clock(s.At), cluster.OneLine(what))
+		fmt.Fprintf(w, "\nthe schema of %s was changed at %s and is not exported: %s",
+			printable(cmp.Or(s.Database, "the server")), clock(s.At), cluster.OneLine(what))
 	}
 	if len(h.Schema) > 0 {
 		fmt.Fprintln(w)
@@ -315,7 +326,8 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 func printReport(w io.Writer, r divergence.Report) {
 	for _, x := range r.Conflicts {
 		c := x.Change
-		fmt.Fprintf(w, "conflict  change %d, %s\n", c.N, cluster.OneLine(fmt.Sprintf("%s of %s.%s.%s %s: %s", c.Op, c.Database, c.Schema, c.Table, c.Row(), x.Reason)))
+		fmt.Fprintf(w, "conflict  change %d, %s\n",
+			c.N, cluster.OneLine(fmt.Sprintf("%s of %s.%s.%s %s: %s", c.Op, c.Database, c.Schema, c.Table, c.Row(), x.Reason)))
 	}
 	if r.Before > 0 {
 		fmt.Fprintf(w, "%d changes were applied before\n", r.Before)

@@ -24,9 +24,10 @@ import (
 func doctorCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "doctor", Usage: "look for every known trouble on this host and in the cluster, and say what to do; exit code 1 if there is any",
-		UsageText: "understudy doctor [--json]\n\nOn a host that is not a member, it checks what 'cluster start' and 'join' need.\n\nexample: understudy doctor",
-		Flags:     []urfave.Flag{jsonFlag()},
-		Action:    runDoctor,
+		UsageText: "understudy doctor [--json]\n\n" +
+			"On a host that is not a member, it checks what 'cluster start' and 'join' need.\n\nexample: understudy doctor",
+		Flags:  []urfave.Flag{jsonFlag()},
+		Action: runDoctor,
 	}
 }
 
@@ -105,7 +106,8 @@ func judgeServers(view cluster.View, servers []registry.Server) (findings []find
 			findings = append(findings, finding{
 				Result: string(health.Critical),
 				Text:   s.Node + " was removed, but is still one of Consul's servers and counts toward the quorum",
-				Remedy: fmt.Sprintf("If that host runs, run 'understudy cluster teardown --yes' there. Then run 'understudy cluster nodes remove %s' on a manager.", s.Node),
+				Remedy: fmt.Sprintf("If that host runs, run 'understudy cluster teardown --yes' there. "+
+					"Then run 'understudy cluster nodes remove %s' on a manager.", s.Node),
 			})
 		} else if s.IsNameless() {
 			findings = append(findings, finding{

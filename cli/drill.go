@@ -17,7 +17,9 @@ import (
 func drillCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "drill", Usage: "switch over to a standby and back while writing, and report the outage and any loss",
-		UsageText: "understudy cluster drill [--to NAME] [--timeout 120s] [--json]\n\nClients lose their sessions twice, as with set-active. The exit code is 1 if an acknowledged write was lost.\n\nexample: understudy cluster drill --to beta",
+		UsageText: "understudy cluster drill [--to NAME] [--timeout 120s] [--json]\n\n" +
+			"Clients lose their sessions twice, as with set-active. The exit code is 1 if an acknowledged write was lost.\n\n" +
+			"example: understudy cluster drill --to beta",
 		Flags: []urfave.Flag{jsonFlag(), timeoutFlag(120 * time.Second),
 			&urfave.StringFlag{Name: "to", Usage: "the `NAME` of the node that takes over during the drill (default: the best standby)"}},
 		Action: onMember(runDrill),
@@ -72,7 +74,8 @@ func (m *member) drillDSN(n cluster.Node) string {
 func printDrill(w io.Writer, r drill.Report) {
 	var rows [][]string
 	for _, l := range r.Legs {
-		rows = append(rows, []string{l.From, l.To, fmt.Sprintf("%d ms", l.OutageMs), fmt.Sprintf("%d ms", l.StandbyMs), orDash(strconv.FormatUint(uint64(l.Record.Epoch), 10))})
+		rows = append(rows, []string{l.From, l.To, fmt.Sprintf("%d ms", l.OutageMs), fmt.Sprintf("%d ms", l.StandbyMs),
+			orDash(strconv.FormatUint(uint64(l.Record.Epoch), 10))})
 	}
 	table(w, "FROM TO OUTAGE STANDBY_AGAIN EPOCH", rows)
 	for _, l := range r.Legs {

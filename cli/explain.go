@@ -18,9 +18,10 @@ import (
 func explainCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "explain", Usage: "explain a failover or switchover: its cause, the election and the time of each step", ArgsUsage: "[EPOCH]",
-		UsageText: "understudy cluster explain [--json] [EPOCH]\n\nWithout EPOCH the command explains the last change of the active node.\n\nexample: understudy cluster explain",
-		Flags:     []urfave.Flag{jsonFlag()},
-		Action:    explainChange,
+		UsageText: "understudy cluster explain [--json] [EPOCH]\n\n" +
+			"Without EPOCH the command explains the last change of the active node.\n\nexample: understudy cluster explain",
+		Flags:  []urfave.Flag{jsonFlag()},
+		Action: explainChange,
 	}
 }
 
@@ -75,5 +76,6 @@ func pick(changes []history.Change, epoch cluster.Epoch) (history.Change, error)
 			return c, nil
 		}
 	}
-	return history.Change{}, fmt.Errorf("no change to epoch %d is in the retained events, which cover epochs %d to %d", epoch, changes[0].Epoch, changes[len(changes)-1].Epoch)
+	return history.Change{}, fmt.Errorf("no change to epoch %d is in the retained events, which cover epochs %d to %d",
+		epoch, changes[0].Epoch, changes[len(changes)-1].Epoch)
 }

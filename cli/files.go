@@ -25,20 +25,28 @@ func filesCommand() *urfave.Command {
 			{Name: "status", Usage: "show what each node lacks, and what needs your decision", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showFiles),
 				UsageText: "understudy files status [--json]\n\nexample: understudy files status"},
 			{Name: "wait", Usage: "wait until standbys have everything that was written on the active node so far", Action: onMember(waitFiles),
-				Flags:     []urfave.Flag{&urfave.IntFlag{Name: "standbys", Value: 1, Usage: "the `NUMBER` of standbys that must have it"}, timeoutFlag(5 * time.Minute)},
-				UsageText: "understudy files wait [--standbys 1] [--timeout 5m]\n\nThe exit code is 4 on timeout.\n\nexample: understudy files wait --standbys 2"},
+				Flags: []urfave.Flag{
+					&urfave.IntFlag{Name: "standbys", Value: 1, Usage: "the `NUMBER` of standbys that must have it"},
+					timeoutFlag(5 * time.Minute),
+				},
+				UsageText: "understudy files wait [--standbys 1] [--timeout 5m]\n\n" +
+					"The exit code is 4 on timeout.\n\nexample: understudy files wait --standbys 2"},
 			{Name: "versions", Usage: "list the kept versions of a file, or of everything in a directory", ArgsUsage: "PATH",
 				Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listVersions, "PATH"),
 				UsageText: "understudy files versions [--json] PATH\n\nexample: understudy files versions /srv/app/files/report.pdf"},
 			{Name: "restore", Usage: "restore files that were replaced or removed", ArgsUsage: "PATH", Action: onManager(restoreFiles, "PATH"),
 				Flags: []urfave.Flag{&urfave.StringFlag{Name: "at", Usage: "restore the state at this `TIME`: \"2026-12-24 17:00\", or 2h for two hours ago"}},
-				UsageText: "understudy files restore [--at TIME] PATH\n\nWithout --at, a file gets its previous version, and a directory gets back its removed files.\n" +
-					"The command removes nothing, and keeps a version of every file that it overwrites.\n\nexample: understudy files restore --at 2h /srv/app/files/2026"},
-			{Name: "conflicts", Usage: "list the files that two nodes changed independently", Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listConflicts),
+				UsageText: "understudy files restore [--at TIME] PATH\n\n" +
+					"Without --at, a file gets its previous version, and a directory gets back its removed files.\n" +
+					"The command removes nothing, and keeps a version of every file that it overwrites.\n\n" +
+					"example: understudy files restore --at 2h /srv/app/files/2026"},
+			{Name: "conflicts", Usage: "list the files that two nodes changed independently",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listConflicts),
 				UsageText: "understudy files conflicts [--json]\n\nexample: understudy files conflicts"},
 			{Name: "confirm", Usage: "let a held removal of many files reach the other nodes", ArgsUsage: "FOLDER", Action: onManager(decideRemoval, "FOLDER"),
 				UsageText: "understudy files confirm FOLDER\n\nexample: understudy files confirm /srv/app/files"},
-			{Name: "refuse", Usage: "undo a held removal: the active node fetches the files again", ArgsUsage: "FOLDER", Action: onManager(decideRemoval, "FOLDER"),
+			{Name: "refuse", Usage: "undo a held removal: the active node fetches the files again", ArgsUsage: "FOLDER",
+				Action:    onManager(decideRemoval, "FOLDER"),
 				UsageText: "understudy files refuse FOLDER\n\nexample: understudy files refuse /srv/app/files"},
 		},
 	}

@@ -20,14 +20,17 @@ func haproxyCommand() *urfave.Command {
 			"example: understudy haproxy-config --port 80:8080 --port 443\n" +
 			"         understudy haproxy-config --port 443 --postgres-port 0 --read-only-port 0 --tls",
 		Flags: []urfave.Flag{
-			&urfave.StringSliceFlag{Name: "port", Usage: "a TCP `PORT` of the application; 80:8080 forwards port 80 to port 8080 of the nodes; may be repeated"},
+			&urfave.StringSliceFlag{Name: "port",
+				Usage: "a TCP `PORT` of the application; 80:8080 forwards port 80 to port 8080 of the nodes; may be repeated"},
 			&urfave.IntFlag{Name: "postgres-port", Value: 5432, Usage: "`PORT` for PostgreSQL on the active node; 0 disables it"},
 			&urfave.IntFlag{Name: "read-only-port", Value: 5433, Usage: "`PORT` for PostgreSQL on the standbys; 0 disables it"},
 			&urfave.StringFlag{Name: "bind", Value: "*", Usage: "`IP` that clients connect to; in a cluster with IPv6 the default is ::"},
 			&urfave.BoolFlag{Name: "tls", Usage: "ask the nodes for /status over HTTPS and verify them with the cluster's CA"},
-			&urfave.StringFlag{Name: "ca-file", Value: "/etc/haproxy/understudy-ca.crt", Usage: "with --tls, the `FILE` on the load balancer that holds a copy of the cluster's ca.crt"},
+			&urfave.StringFlag{Name: "ca-file", Value: "/etc/haproxy/understudy-ca.crt",
+				Usage: "with --tls, the `FILE` on the load balancer that holds a copy of the cluster's ca.crt"},
 			&urfave.BoolFlag{Name: "majority-only", Usage: "never send clients to a node that serves a minority partition"},
-			&urfave.BoolFlag{Name: "plain", Usage: "only check /status, at HAProxy's default interval; failovers take seconds longer, and sessions to the former active node stay open"},
+			&urfave.BoolFlag{Name: "plain", Usage: "only check /status, at HAProxy's default interval; " +
+				"failovers take seconds longer, and sessions to the former active node stay open"},
 		},
 		Action: printHAProxy,
 	}

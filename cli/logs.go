@@ -97,7 +97,8 @@ func mergeLogs(logs map[string][]string) string {
 		for _, line := range logs[name] {
 			at, _ := node.LogTime(line)
 			_, rest, _ := strings.Cut(line, " ")
-			entries = append(entries, entry{at, fmt.Sprintf("%s  %-*s  %s\n", at.Local().Format("2006-01-02 15:04:05.000"), width, name, cluster.OneLine(rest))})
+			entries = append(entries, entry{at, fmt.Sprintf("%s  %-*s  %s\n",
+				at.Local().Format("2006-01-02 15:04:05.000"), width, name, cluster.OneLine(rest))})
 		}
 	}
 	slices.SortStableFunc(entries, func(a, b entry) int { return a.at.Compare(b.at) })

@@ -67,7 +67,8 @@ func nodesCommand() *urfave.Command {
 		Subcommands: []*urfave.Command{
 			{Name: "list", Usage: "list all members with their state and health", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(listNodes),
 				UsageText: "understudy cluster nodes list [--json]\n\nexample: understudy cluster nodes list"},
-			{Name: "get", Usage: "show one member with its options and the result of each check", ArgsUsage: "NAME", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(getNode, "NAME"),
+			{Name: "get", Usage: "show one member with its options and the result of each check", ArgsUsage: "NAME",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onMember(getNode, "NAME"),
 				UsageText: "understudy cluster nodes get [--json] NAME\n\nexample: understudy cluster nodes get alpha"},
 			{Name: "update", Usage: "change the options of one member; an empty value restores the cluster's setting", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{optionsFlag()}, Action: updateNode,

@@ -126,8 +126,9 @@ func optionsCommand() *urfave.Command {
 				UsageText: "understudy cluster options list [--json]\n\nexample: understudy cluster options list",
 				Flags:     []urfave.Flag{jsonFlag()}, Action: onMember(listOptions)},
 			{Name: "set", Usage: "change options; an empty value restores the default", ArgsUsage: "OPTIONS",
-				UsageText: "understudy cluster options set [--dry-run] O...\n\nexample: understudy cluster options set 'check_ttl_multiplier=3;check_fail_fast=false'",
-				Flags:     []urfave.Flag{dryRunFlag()}, Action: setOptions},
+				UsageText: "understudy cluster options set [--dry-run] O...\n\n" +
+					"example: understudy cluster options set 'check_ttl_multiplier=3;check_fail_fast=false'",
+				Flags: []urfave.Flag{dryRunFlag()}, Action: setOptions},
 			optionsLogCommand(), rollbackCommand(),
 		},
 	}

@@ -43,7 +43,9 @@ func resumeCommand() *urfave.Command {
 				ctx, cancel := context.WithTimeout(c.Context, reportTimeout)
 				defer cancel()
 				if _, err := m.peers.Report(ctx, view.Nodes[elected]); err != nil && !force {
-					return nil, fmt.Errorf("resume: %s, which is active, does not answer: %w; if it is only cut off, another node would become active beside it. Make sure that it is down, then repeat with --force", elected, err)
+					return nil, fmt.Errorf("resume: %s, which is active, does not answer: %w; "+
+						"if it is only cut off, another node would become active beside it. "+
+						"Make sure that it is down, then repeat with --force", elected, err)
 				}
 				return nil, nil
 			})

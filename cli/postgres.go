@@ -23,12 +23,14 @@ func postgresCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "postgres", Usage: "change PostgreSQL's settings on all managers",
 		Subcommands: []*urfave.Command{
-			{Name: "show", Usage: "show the cluster's settings, and their value on each manager", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showSettings),
+			{Name: "show", Usage: "show the cluster's settings, and their value on each manager",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showSettings),
 				UsageText: "understudy postgres show [--json]\n\nexample: understudy postgres show"},
 			{Name: "set", Usage: "change settings; an empty value removes one", ArgsUsage: "NAME=VALUE...", Action: setSettings,
 				Flags: []urfave.Flag{dryRunFlag(), timeoutFlag(10 * time.Minute),
 					&urfave.BoolFlag{Name: "restart", Usage: "then run 'postgres restart'"}},
-				UsageText: "understudy postgres set [--dry-run] [--restart] NAME=VALUE...\n\nexample: understudy postgres set max_connections=300 work_mem=16MB --restart"},
+				UsageText: "understudy postgres set [--dry-run] [--restart] NAME=VALUE...\n\n" +
+					"example: understudy postgres set max_connections=300 work_mem=16MB --restart"},
 			{Name: "restart", Usage: "restart the servers that have a pending setting: each standby, then the active node by a hand-over",
 				Flags: []urfave.Flag{timeoutFlag(10 * time.Minute)}, Action: onManager(restartServers),
 				UsageText: "understudy postgres restart\n\nexample: understudy postgres restart"},

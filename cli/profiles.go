@@ -31,8 +31,9 @@ func profilesCommand() *urfave.Command {
 				Flags: []urfave.Flag{
 					&urfave.StringFlag{Name: "user", Usage: "the `NAME` from 'understudy users set'; the command asks for the password"},
 					&urfave.StringFlag{Name: "ca-file", Usage: "a copy of a node's /etc/understudy/cluster-ssl/ca.crt, in `FILE`"}},
-				Action:    useProfile,
-				UsageText: "understudy profiles use --user NAME --ca-file FILE ADDRESS\n\nexample: understudy profiles use --user anna --ca-file ca.crt 10.0.0.1"},
+				Action: useProfile,
+				UsageText: "understudy profiles use --user NAME --ca-file FILE ADDRESS\n\n" +
+					"example: understudy profiles use --user anna --ca-file ca.crt 10.0.0.1"},
 			{Name: "list", Usage: "list the known clusters", Flags: []urfave.Flag{jsonFlag()}, Action: listProfiles,
 				UsageText: "understudy profiles list [--json]\n\nexample: understudy profiles list"},
 			{Name: "remove", Usage: "forget a cluster and its password", ArgsUsage: "ID", Action: removeProfile,

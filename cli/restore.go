@@ -34,7 +34,8 @@ func restoreCommand() *urfave.Command {
 			jsonFlag(),
 		},
 		UsageText: "understudy restore --at TIME [--yes]\nunderstudy restore --at TIME --to DIR [--path PATH] [--table DATABASE:TABLE]\n\n" +
-			"Without --yes the command only says what it would do. It keeps the present state, and makes\nthis node active. On a host without a cluster, it prepares the data for 'cluster start'.\n\n" +
+			"Without --yes the command only says what it would do. It keeps the present state, and makes\n" +
+			"this node active. On a host without a cluster, it prepares the data for 'cluster start'.\n\n" +
 			"example: understudy restore --at \"yesterday 17:00\"\n         understudy restore --at 2h --to /var/tmp/earlier --table redmine:issues",
 	}
 }
@@ -300,7 +301,8 @@ func extract(c *urfave.Context, h *restore.Host) error {
 			fmt.Fprintf(w, "%s creates the table with its rows. Load it into another database, and copy what you need.\n", got.Table)
 		}
 		if pg := h.Config.Postgres; got.Database != "" {
-			fmt.Fprintf(w, "To look into the database:\n  sudo -u %[1]s %[2]s/pg_ctl start -D %[3]s\n  sudo -u %[1]s psql -h %[3]s -p 5432\n  sudo -u %[1]s %[2]s/pg_ctl stop -D %[3]s\n",
+			fmt.Fprintf(w, "To look into the database:\n  sudo -u %[1]s %[2]s/pg_ctl start -D %[3]s\n"+
+				"  sudo -u %[1]s psql -h %[3]s -p 5432\n  sudo -u %[1]s %[2]s/pg_ctl stop -D %[3]s\n",
 				pg.User, pg.BinDir, got.Database)
 		}
 	})
@@ -310,11 +312,18 @@ func snapshotCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "snapshot", Usage: "move the application's data to another host, as one file",
 		Subcommands: []*urfave.Command{
-			{Name: "create", Usage: "write the database, the files and the configuration into one file", ArgsUsage: "FILE", Action: onHost(createSnapshot, "FILE"),
-				UsageText: "understudy snapshot create FILE\n\nIn a cluster, run it on the active node.\nThe file is not encrypted, and holds the application's secrets.\nIf you do not trust the application's database roles, stop the application first.\nDuring the dump, a connected role can run its code as a superuser.\n\nexample: understudy snapshot create /var/tmp/redmine.zip"},
-			{Name: "restore", Usage: "replace the data of this host; its cluster may have no other member", ArgsUsage: "FILE", Action: onHost(restoreSnapshot, "FILE"),
-				Flags:     []urfave.Flag{&urfave.BoolFlag{Name: "yes", Usage: "confirm the restore, or continue it"}},
-				UsageText: "understudy snapshot restore [--yes] FILE\n\nWithout --yes the command only says what it would do.\n\nexample: understudy snapshot restore --yes /var/tmp/redmine.zip"},
+			{Name: "create", Usage: "write the database, the files and the configuration into one file", ArgsUsage: "FILE",
+				Action: onHost(createSnapshot, "FILE"),
+				UsageText: "understudy snapshot create FILE\n\nIn a cluster, run it on the active node.\n" +
+					"The file is not encrypted, and holds the application's secrets.\n" +
+					"If you do not trust the application's database roles, stop the application first.\n" +
+					"During the dump, a connected role can run its code as a superuser.\n\n" +
+					"example: understudy snapshot create /var/tmp/redmine.zip"},
+			{Name: "restore", Usage: "replace the data of this host; its cluster may have no other member", ArgsUsage: "FILE",
+				Action: onHost(restoreSnapshot, "FILE"),
+				Flags:  []urfave.Flag{&urfave.BoolFlag{Name: "yes", Usage: "confirm the restore, or continue it"}},
+				UsageText: "understudy snapshot restore [--yes] FILE\n\nWithout --yes the command only says what it would do.\n\n" +
+					"example: understudy snapshot restore --yes /var/tmp/redmine.zip"},
 		},
 	}
 }
@@ -345,7 +354,8 @@ func restoreSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
 	} else if p.What != what {
 		p = &restore.Progress{What: what, Began: time.Now(), Former: p.Former}
 	}
-	fmt.Fprintf(out(c), "The snapshot is from %s, by understudy %s with PostgreSQL %d.\nIt replaces the database and the files of this host. The present ones are kept.\n",
+	fmt.Fprintf(out(c), "The snapshot is from %s, by understudy %s with PostgreSQL %d.\n"+
+		"It replaces the database and the files of this host. The present ones are kept.\n",
 		clock(s.Created), cluster.OneLine(s.Understudy), s.Postgres)
 	h.WarnOfUnlisted(s.Files)
 	h.WarnOfUnsaved(s.Files)

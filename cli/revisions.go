@@ -46,8 +46,11 @@ func listRevisions(c *urfave.Context, m *member, _ []string) error {
 func rollbackCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "rollback", Usage: "undo a change of options (default: the last one)", ArgsUsage: "[REVISION]",
-		UsageText: "understudy cluster options rollback [REVISION]\n\nREVISION is an ID from 'understudy cluster options log', or a prefix of one. The command does not\noverwrite an option that has changed since. A rollback is itself a revision that you can undo.\n\nexample: understudy cluster options rollback",
-		Action:    rollback,
+		UsageText: "understudy cluster options rollback [REVISION]\n\n" +
+			"REVISION is an ID from 'understudy cluster options log', or a prefix of one. The command does not\n" +
+			"overwrite an option that has changed since. A rollback is itself a revision that you can undo.\n\n" +
+			"example: understudy cluster options rollback",
+		Action: rollback,
 	}
 }
 

@@ -18,7 +18,8 @@ func setActiveCommand() *urfave.Command {
 		Name: "set-active", Usage: "switch over to another node", ArgsUsage: "NAME",
 		UsageText: "understudy cluster set-active [--timeout 60s] [--skip-files] [--allow-data-loss] NAME\n\nexample: understudy cluster set-active beta",
 		Flags: []urfave.Flag{timeoutFlag(60 * time.Second), skipFilesFlag(),
-			&urfave.BoolFlag{Name: "allow-data-loss", Usage: "if no node is active and none can be elected, promote NAME even if it lacks acknowledged commits"}},
+			&urfave.BoolFlag{Name: "allow-data-loss",
+				Usage: "if no node is active and none can be elected, promote NAME even if it lacks acknowledged commits"}},
 		Action: onMember(setActive, "NAME"),
 	}
 }
@@ -49,7 +50,8 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	case err != nil && view.Paused():
 		return err
 	case err != nil:
-		return fmt.Errorf("%w\nThe cluster elects a node when enough members are reachable. If the missing members are permanently lost, add --allow-data-loss to promote %s anyway", err, target)
+		return fmt.Errorf("%w\nThe cluster elects a node when enough members are reachable. "+
+			"If the missing members are permanently lost, add --allow-data-loss to promote %s anyway", err, target)
 	case from.Name == target:
 		fmt.Fprintf(out(c), "%s is the active node already\n", target)
 		return nil

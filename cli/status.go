@@ -83,7 +83,8 @@ func printStatus(w io.Writer, s clusterStatus) {
 	fmt.Fprintf(w, "because   %s\n", s.Reason)
 	printAddress(w, s.Address)
 	if s.Paused != nil {
-		fmt.Fprintf(w, "paused    since %s, on %s: automatic failover is off; 'understudy cluster resume' ends it\n", s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
+		fmt.Fprintf(w, "paused    since %s, on %s: automatic failover is off; 'understudy cluster resume' ends it\n",
+			s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
 	}
 	if r := s.Restore; r != nil {
 		fmt.Fprintf(w, "services  %s; if no command runs there, continue with 'understudy restore --yes'\n", r)

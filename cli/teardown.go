@@ -14,12 +14,16 @@ import (
 func teardownCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "teardown", Usage: "undo the cluster setup on the last member, a removed one, or one that has lost its state",
-		UsageText: "understudy cluster teardown [options] --yes\n\nThe command keeps the database and the folders, and restores PostgreSQL's original configuration.\nOn the last member it then starts PostgreSQL.\n" +
-			"It disables the daemons and deletes understudy's certificates, roles and replication slots.\nIt keeps divergence exports and file versions, and prints their paths.\n\n" +
+		UsageText: "understudy cluster teardown [options] --yes\n\n" +
+			"The command keeps the database and the folders, and restores PostgreSQL's original configuration.\n" +
+			"On the last member it then starts PostgreSQL.\n" +
+			"It disables the daemons and deletes understudy's certificates, roles and replication slots.\n" +
+			"It keeps divergence exports and file versions, and prints their paths.\n\n" +
 			"example: understudy cluster teardown --yes",
 		Flags: []urfave.Flag{
 			&urfave.BoolFlag{Name: "yes", Usage: "confirm the teardown, which cannot be undone"},
-			&urfave.BoolFlag{Name: "force", Usage: "skip the checks for other members and for the writes of a minority, and pass over a database that does not start"},
+			&urfave.BoolFlag{Name: "force",
+				Usage: "skip the checks for other members and for the writes of a minority, and pass over a database that does not start"},
 			timeoutFlag(300 * time.Second),
 		},
 		Action: func(c *urfave.Context) error {

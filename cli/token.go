@@ -22,7 +22,8 @@ func tokenCommand() *urfave.Command {
 		Name: "token", Usage: "manage join tokens; each admits one host, once",
 		Subcommands: []*urfave.Command{
 			{Name: "create", Usage: "create a token and print it",
-				UsageText: "understudy cluster token create [--ttl 30m] [--node NAME] [--kind KIND] [--json]\n\nexample: understudy cluster token create --node beta\n         understudy cluster token create --kind witness",
+				UsageText: "understudy cluster token create [--ttl 30m] [--node NAME] [--kind KIND] [--json]\n\n" +
+					"example: understudy cluster token create --node beta\n         understudy cluster token create --kind witness",
 				Flags: []urfave.Flag{jsonFlag(),
 					&urfave.DurationFlag{Name: "ttl", Value: 30 * time.Minute, Usage: "the token expires after this `TIME`"},
 					&urfave.StringFlag{Name: "node", Usage: "admit only the host that joins as `NAME`"},

@@ -81,7 +81,8 @@ func setUser(c *urfave.Context, m *member, args []string) (err error) {
 		return err
 	}
 	self := m.host.Record.Node
-	fmt.Fprintf(out(c), "%s can sign in as %s at https://%s/, and on every other node.\n", name, user.Role(), net.JoinHostPort(self.Address, strconv.Itoa(self.Ports.Dashboard)))
+	fmt.Fprintf(out(c), "%s can sign in as %s at https://%s/, and on every other node.\n",
+		name, user.Role(), net.JoinHostPort(self.Address, strconv.Itoa(self.Ports.Dashboard)))
 	if !c.Bool("ask-password") {
 		fmt.Fprintf(out(c), "Password: %s\n", secret)
 	}

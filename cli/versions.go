@@ -91,7 +91,8 @@ func parseTime(c *urfave.Context, flag string, now time.Time) (time.Time, error)
 			return t, nil
 		}
 	}
-	return time.Time{}, usagef("--%s %q is not a time; write it like %q, like \"yesterday 17:00\", or like 2h for two hours ago", flag, text, now.Format(time.DateTime))
+	return time.Time{}, usagef("--%s %q is not a time; write it like %q, like \"yesterday 17:00\", or like 2h for two hours ago",
+		flag, text, now.Format(time.DateTime))
 }
 
 func restoreFiles(c *urfave.Context, m *member, args []string) error {

@@ -21,9 +21,11 @@ import (
 func waitCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "wait", Usage: "wait until members have caught up with the active node's data and files", ArgsUsage: "[NAME]...",
-		UsageText: "understudy cluster nodes wait [--timeout 5m] [NAME]...\n\nWithout NAME the command waits for all members. Use it in scripts that write on the active node\nand then need the result on another node. The exit code is 4 on timeout.\n\nexample: understudy cluster nodes wait beta",
-		Flags:     []urfave.Flag{timeoutFlag(5 * time.Minute)},
-		Action:    waitNodes,
+		UsageText: "understudy cluster nodes wait [--timeout 5m] [NAME]...\n\n" +
+			"Without NAME the command waits for all members. Use it in scripts that write on the active node\n" +
+			"and then need the result on another node. The exit code is 4 on timeout.\n\nexample: understudy cluster nodes wait beta",
+		Flags:  []urfave.Flag{timeoutFlag(5 * time.Minute)},
+		Action: waitNodes,
 	}
 }
 
