@@ -202,7 +202,9 @@ func (p Point) segments(ctx context.Context, scratch *pgrepl.Scratch) (archive [
 
 // RestoreDatabase creates the database of this point in dir, on a new timeline. The caller must
 // close the result.
-func (p Point) RestoreDatabase(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
+func (p Point) RestoreDatabase(
+	ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, progress func(string),
+) (*pgrepl.Scratch, pgrepl.Recovered, error) {
 	scratch, got, err := p.replay(ctx, pg, dir, next, 0, progress)
 	if err == nil && p.isCutShort(got) {
 		scratch.Close()
@@ -222,7 +224,9 @@ func (p Point) RestoreDatabase(ctx context.Context, pg *pgrepl.Server, dir strin
 // replay fetches the base backup, and recovers it up to an LSN, or to the point's time if that is
 // zero. It fails if recovery has entered a gap of the archive, or if that gap may hold commits from
 // before the point's time.
-func (p Point) replay(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, before wal.LSN, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
+func (p Point) replay(
+	ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, before wal.LSN, progress func(string),
+) (*pgrepl.Scratch, pgrepl.Recovered, error) {
 	var got pgrepl.Recovered
 	scratch, err := p.fetch(ctx, pg, dir, progress)
 	if err != nil {
@@ -269,9 +273,12 @@ func (p Point) wrongClock() error {
 
 // restoreBeforeDrop repeats a restore that has replayed a part of DROP DATABASE, and stops right
 // after its last commit. A database stays half dropped only if the drop began before that commit.
-func (p Point) restoreBeforeDrop(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, first pgrepl.Recovered, progress func(string)) (*pgrepl.Scratch, pgrepl.Recovered, error) {
+func (p Point) restoreBeforeDrop(
+	ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline, first pgrepl.Recovered, progress func(string),
+) (*pgrepl.Scratch, pgrepl.Recovered, error) {
 	if first.LastXID == 0 && !first.LastCommit.IsZero() { // it may have been a rollback
-		return nil, first, fmt.Errorf("recovery has replayed a part of DROP DATABASE %s, and cannot find the last commit before it; go back further with --at %s",
+		return nil, first, fmt.Errorf("recovery has replayed a part of DROP DATABASE %s, and cannot find the last commit before it; "+
+			"go back further with --at %s",
 			first.HalfDropped[0], first.LastCommit.Add(-time.Microsecond).Local().Format(time.RFC3339Nano))
 	}
 	scratch, err := p.fetch(ctx, pg, dir, progress)

@@ -187,7 +187,8 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 func (r *Repository) Restore(ctx context.Context, id, dir string, progress func(string)) error {
 	// With other types, pgBackRest 2.55 refuses a backup that the newest timeline has abandoned.
 	_, err := r.run(ctx, command.Op{Label: "fetch backup " + id, Line: showPercent(progress), Argv: []string{
-		"restore", "--set=" + id, "--pg1-path=" + dir, "--type=immediate", "--process-max=" + strconv.Itoa(min(runtime.NumCPU(), 8)), "--log-level-stderr=detail"}})
+		"restore", "--set=" + id, "--pg1-path=" + dir, "--type=immediate",
+		"--process-max=" + strconv.Itoa(min(runtime.NumCPU(), 8)), "--log-level-stderr=detail"}})
 	if err != nil {
 		return err
 	}
@@ -210,7 +211,8 @@ func (r *Repository) Push(ctx context.Context, file string) error {
 // Verify reads all backups and all WAL, and checks their checksums.
 func (r *Repository) Verify(ctx context.Context) error {
 	var damaged []string
-	out, err := r.run(ctx, command.Op{Label: "verify the backups of the database", Background: true, Argv: []string{"verify", "--output=text", "--log-level-stderr=info"},
+	out, err := r.run(ctx, command.Op{Label: "verify the backups of the database", Background: true,
+		Argv: []string{"verify", "--output=text", "--log-level-stderr=info"},
 		Line: func(line string) {
 			if m := damagedFile.FindStringSubmatch(line); m != nil && len(damaged) < 10 {
 				damaged = append(damaged, m[0])

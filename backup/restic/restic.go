@@ -91,7 +91,8 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 		op.Argv = slices.Concat([]string{"--no-cache"}, op.Argv)
 	}
 	op.Argv = slices.Concat([]string{Program}, op.Argv)
-	op.Env = slices.Concat(r.Env, op.Env, []string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD_FILE=/proc/self/fd/0", "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
+	op.Env = slices.Concat(r.Env, op.Env,
+		[]string{"RESTIC_REPOSITORY=" + r.Location, "RESTIC_PASSWORD_FILE=/proc/self/fd/0", "RESTIC_CACHE_DIR=" + r.CacheDir, "TZ=UTC"})
 	// restic writes its packs to TMPDIR. "rm -rf /tmp/*" on the host deletes a unit's private /tmp.
 	if _, err := os.Stat(r.CacheDir); err == nil {
 		op.Env = append(op.Env, "TMPDIR="+r.CacheDir)

@@ -94,7 +94,8 @@ func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, 
 func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
 	roots, _ := backup.RootsOf(h.Host) // changes reports the error
 	if left := roots.Outside(wanted); len(left) > 0 {
-		h.Show.Note(fmt.Sprintf("warning: this host's understudy.yaml does not list %s, such as %q; they will be left out", cluster.Plural(len(left), "file"), left[0].Path))
+		h.Show.Note(fmt.Sprintf("warning: this host's understudy.yaml does not list %s, such as %q; they will be left out",
+			cluster.Plural(len(left), "file"), left[0].Path))
 	}
 }
 
@@ -102,7 +103,8 @@ func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
 func (h *Host) WarnOfUnsaved(saved []cluster.FileVersion) {
 	roots, _ := backup.RootsOf(h.Host) // changes reports the error
 	for _, root := range roots.MissingFrom(roots.WithoutLinkedRoots(saved)) {
-		h.Show.Note(fmt.Sprintf("warning: the backup lacks %s, which this host's understudy.yaml lists, or has a link in its place; its files may not match the restored database", root))
+		h.Show.Note(fmt.Sprintf("warning: the backup lacks %s, which this host's understudy.yaml lists, or has a link in its place; "+
+			"its files may not match the restored database", root))
 	}
 }
 
@@ -295,7 +297,8 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 		return Plan{}, err
 	}
 	if id := h.Record.Info.SystemID; h.Registry != nil && id != from.point.Database.SystemID {
-		return Plan{}, fmt.Errorf("the repository holds database %s, and this cluster has %s; restore it on a host without a cluster", from.point.Database.SystemID, id)
+		return Plan{}, fmt.Errorf("the repository holds database %s, and this cluster has %s; restore it on a host without a cluster",
+			from.point.Database.SystemID, id)
 	}
 	if err := cmp.Or(from.point.CheckOutsideRestore(), from.point.CheckGap()); err != nil {
 		return Plan{}, err

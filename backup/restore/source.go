@@ -77,7 +77,8 @@ func (p *past) warnOfRestore() {
 	if !backups.MayBeInsideRestore(p.point.At, restored, p.point.Before) {
 		return
 	}
-	p.Show.Note("warning: an earlier restore replaced the database at " + restored.Local().Format(time.DateTime) + ", and may still have run at the requested time")
+	p.Show.Note("warning: an earlier restore replaced the database at " + restored.Local().Format(time.DateTime) +
+		", and may still have run at the requested time")
 	p.Show.Note("warning: you get the database from after that restore, but the files may be from before it. " +
 		"To undo that restore, use the command that it has printed, or a time before it began")
 }
@@ -161,7 +162,8 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 		p.Show.Note("the last commit in it is from " + got.LastCommit.Local().Format("2006-01-02 15:04:05.000"))
 	}
 	if err == nil && got.ByLSN {
-		p.Show.Note("warning: a clock was wrong, so the database ends where the backup of files found it; later commits are missing, normally those of one second")
+		p.Show.Note("warning: a clock was wrong, so the database ends where the backup of files found it; " +
+			"later commits are missing, normally those of one second")
 	}
 	if err == nil && got.OutOfWAL && p.point.Before.Unarchived {
 		p.Show.Note("warning: the archive ends before the backup of files; later commits are missing, and rows may refer to files that are gone")
@@ -169,7 +171,8 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 		p.Show.Note("warning: the archive ends or has a gap before the next commit; if there were more commits before the requested time, they are missing")
 	}
 	if err == nil && len(got.HalfDropped) > 0 {
-		p.Show.Note("warning: DROP DATABASE had begun by that time for " + cluster.OneLine(strings.Join(got.HalfDropped, ", ")) + "; to get it back, choose an earlier time")
+		p.Show.Note("warning: DROP DATABASE had begun by that time for " + cluster.OneLine(strings.Join(got.HalfDropped, ", ")) +
+			"; to get it back, choose an earlier time")
 	}
 	if err == nil && len(got.MissingLocales) > 0 {
 		p.Show.Note("warning: this host lacks the locale " + cluster.OneLine(strings.Join(got.MissingLocales, ", ")) +
