@@ -119,9 +119,11 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 		return sums, err
 	}
 	defer discard(slot)
-	created, err := slot.PgConn().Exec(ctx, "CREATE_REPLICATION_SLOT drill_"+strings.ToLower(rand.Text())+" TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')").ReadAll()
+	createSlot := "CREATE_REPLICATION_SLOT drill_" + strings.ToLower(rand.Text()) + " TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')"
+	created, err := slot.PgConn().Exec(ctx, createSlot).ReadAll()
 	if refused, ok := errors.AsType[*pgconn.PgError](err); ok && refused.Code == lockNotAvailable {
-		return sums, fmt.Errorf("a transaction has been open for more than %s, and a drill must wait for its end; find it by xact_start in pg_stat_activity", wait)
+		return sums, fmt.Errorf("a transaction has been open for more than %s, and a drill must wait for its end; "+
+			"find it by xact_start in pg_stat_activity", wait)
 	}
 	if err != nil {
 		return sums, err
@@ -134,7 +136,8 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 		return sums, err
 	}
 	defer discard(c)
-	if _, err := c.PgConn().Exec(ctx, "begin isolation level repeatable read read only; set transaction snapshot "+confQuote(string(row[2]))).ReadAll(); err != nil {
+	begin := "begin isolation level repeatable read read only; set transaction snapshot " + confQuote(string(row[2]))
+	if _, err := c.PgConn().Exec(ctx, begin).ReadAll(); err != nil {
 		return sums, err
 	}
 	sums.Tables, err = sumTables(ctx, c, budget)
@@ -310,7 +313,8 @@ func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 		return l, fmt.Errorf("read the locale: %w", err)
 	}
 	l.HasPinnedMoney = true
-	_, err = s.user.Run(ctx, command.Op{Label: "dump the database", Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.EnvWithMoney(), Out: to})
+	_, err = s.user.Run(ctx, command.Op{Label: "dump the database",
+		Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.EnvWithMoney(), Out: to})
 	return l, err
 }
 

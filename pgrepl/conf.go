@@ -354,7 +354,8 @@ func (s *Settings) checkInEffect(ctx context.Context, dir string, settings ...se
 			return err
 		}
 		if got != want.value {
-			return fmt.Errorf("%w: %s is %q and not %q; %s must have the line include_dir = 'conf.d'. No later line, and no file in conf.d that sorts after understudy.conf, may set %s",
+			return fmt.Errorf("%w: %s is %q and not %q; %s must have the line include_dir = 'conf.d'. "+
+				"No later line, and no file in conf.d that sorts after understudy.conf, may set %s",
 				ErrOverridden, want.name, got, want.value, s.cfg.ConfigFile, want.name)
 		}
 	}

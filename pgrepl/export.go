@@ -283,7 +283,8 @@ func (e *exporter) copyDirectory(ctx context.Context, to string) error {
 		return err
 	}
 	if free < size+headroom {
-		return fmt.Errorf("%w: %s are needed at %s for a copy of the data directory and %s are free", ErrNoSpace, megabytes(size+headroom), e.Dir, megabytes(free))
+		return fmt.Errorf("%w: %s are needed at %s for a copy of the data directory and %s are free",
+			ErrNoSpace, megabytes(size+headroom), e.Dir, megabytes(free))
 	}
 	_, err = command.Runner{}.Run(ctx, command.Op{Label: "copy the data directory", Argv: []string{"/bin/cp", "-a", "--reflink=auto", "--", e.cfg.DataDir, to}})
 	if err != nil {

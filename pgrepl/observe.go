@@ -116,7 +116,8 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var now stream
 	// Planning this query costs more than running it, so each session prepares it once.
 	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &o.SystemID, &timeline, &replayed, &names, &conninfo,
-		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict, &now.receiver, &now.timeline, &written, &flushed)
+		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict,
+		&now.receiver, &now.timeline, &written, &flushed)
 	if err != nil {
 		return o, err
 	}

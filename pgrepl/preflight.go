@@ -84,7 +84,8 @@ func (s *Setup) folderProblems() (problems []Problem) {
 	case err != nil:
 		add("the data directory "+s.cfg.DataDir+" cannot be read", "create it with initdb (on Debian: pg_createcluster), or correct postgres.data_dir")
 	case info.Mode()&os.ModeSymlink != 0:
-		add("the data directory "+s.cfg.DataDir+" is a symbolic link", "set postgres.data_dir to the directory itself: a clone is created next to it and swapped in")
+		add("the data directory "+s.cfg.DataDir+" is a symbolic link",
+			"set postgres.data_dir to the directory itself: a clone is created next to it and swapped in")
 	case isMountPoint(s.cfg.DataDir):
 		add("the data directory "+s.cfg.DataDir+" is a mount point", "use a folder inside of the mount: a clone is created next to it and swapped in")
 	case !exists(filepath.Join(s.cfg.DataDir, "PG_VERSION")):
@@ -106,7 +107,8 @@ func (s *Setup) folderProblems() (problems []Problem) {
 		}
 	}
 	if n := len(filepath.Join(s.cfg.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
-		add("the path of the socket folder "+s.cfg.SocketDir+" is too long", fmt.Sprintf("use one of at most %d characters", maxSocketPath-len("/.s.PGSQL.65535")))
+		add("the path of the socket folder "+s.cfg.SocketDir+" is too long",
+			fmt.Sprintf("use one of at most %d characters", maxSocketPath-len("/.s.PGSQL.65535")))
 	}
 	return problems
 }
@@ -119,7 +121,8 @@ func (s *Setup) ownerProblems(dir os.FileInfo) (problems []Problem) {
 		if owner == s.user.UID {
 			return false
 		}
-		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as", file, userName(owner), s.cfg.SystemUser),
+		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as",
+			file, userName(owner), s.cfg.SystemUser),
 			s.chownRemedy("chown -R", s.cfg.DataDir) + ", or correct postgres.user"})
 		return true
 	}

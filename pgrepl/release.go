@@ -109,7 +109,11 @@ func (s *Setup) dropOwn(ctx context.Context, server *private) error {
 		}
 	}
 	// A session cannot drop its own role.
-	for _, sql := range []string{"set session authorization " + pgx.Identifier{s.cfg.Superuser}.Sanitize(), "drop role if exists " + ReplicaRole, "drop role if exists " + AdminRole} {
+	for _, sql := range []string{
+		"set session authorization " + pgx.Identifier{s.cfg.Superuser}.Sanitize(),
+		"drop role if exists " + ReplicaRole,
+		"drop role if exists " + AdminRole,
+	} {
 		if _, err := c.Exec(ctx, sql); err != nil {
 			return err
 		}

@@ -243,7 +243,8 @@ func (s *Scratch) RecoverAsStandby(ctx context.Context, r Recovery, to wal.LSN) 
 // ChecksumsBefore replays the WAL before an LSN, and reads all tables of a database. Another call
 // may follow with a later LSN.
 func (s *Scratch) ChecksumsBefore(ctx context.Context, r Recovery, database string, before wal.LSN) (sums map[string]backups.TableChecksum, err error) {
-	target := []setting{{"hot_standby", "on"}, {"recovery_target_lsn", before.String()}, {"recovery_target_inclusive", "off"}, {"recovery_target_action", "pause"}}
+	target := []setting{{"hot_standby", "on"}, {"recovery_target_lsn", before.String()},
+		{"recovery_target_inclusive", "off"}, {"recovery_target_action", "pause"}}
 	_, err = s.recover(ctx, r, target, func() error {
 		if err := wait.Until(ctx, 50*time.Millisecond, func() (paused bool, err error) {
 			err = s.sessions.row(ctx, "select pg_get_wal_replay_pause_state() = 'paused'", nil, &paused)
