@@ -188,7 +188,8 @@ func unitOf(component string) string {
 	switch component {
 	case "postgres":
 		return PostgresUnit
-	case "address-keeper", "consul", "file-sync", "check-runner", "consul-watcher", "handler-runner", "postgres-helper", "config-helper", "backup-runner", "job-runner", "jobs", "monitor":
+	case "address-keeper", "consul", "file-sync", "check-runner", "consul-watcher", "handler-runner",
+		"postgres-helper", "config-helper", "backup-runner", "job-runner", "jobs", "monitor":
 		return "understudy-" + component + ".service"
 	}
 	return cluster.UnitName(component)

@@ -170,7 +170,8 @@ func (i Info) table(w io.Writer) error {
 func killCommand() *cli.Command {
 	return &cli.Command{
 		Name: "kill", Usage: "send SIGKILL to a component of a node, or to the whole node", ArgsUsage: "NODE [COMPONENT]",
-		Description: "COMPONENT is postgres, consul, file-sync, check-runner, handler-runner, consul-watcher, postgres-helper, config-helper, address-keeper, backup-runner, job-runner, jobs, monitor, a unit, or all (the default).\n" +
+		Description: "COMPONENT is postgres, consul, file-sync, check-runner, handler-runner, consul-watcher, " +
+			"postgres-helper, config-helper, address-keeper, backup-runner, job-runner, jobs, monitor, a unit, or all (the default).\n" +
 			"The node's init restarts a killed component. After 'all', the node stays down until 'understudy dev start NODE'.\n" +
 			example("understudy dev kill node1 postgres"),
 		Flags: []cli.Flag{dirFlag()},
@@ -237,9 +238,10 @@ func logsCommand() *cli.Command {
 
 func downCommand() *cli.Command {
 	return &cli.Command{
-		Name: "down", Usage: "stop all nodes and delete the cluster", Description: example("understudy dev down", "understudy dev down --keep    only stops the nodes; 'dev up' restarts them"),
-		Flags:  []cli.Flag{dirFlag(), &cli.BoolFlag{Name: "keep", Usage: "shut down cleanly and keep the files"}},
-		Action: action(0, 0, func(c *cli.Context, _ []string) error { return Down(c.Context, c.String("dir"), c.Bool("keep")) }),
+		Name: "down", Usage: "stop all nodes and delete the cluster",
+		Description: example("understudy dev down", "understudy dev down --keep    only stops the nodes; 'dev up' restarts them"),
+		Flags:       []cli.Flag{dirFlag(), &cli.BoolFlag{Name: "keep", Usage: "shut down cleanly and keep the files"}},
+		Action:      action(0, 0, func(c *cli.Context, _ []string) error { return Down(c.Context, c.String("dir"), c.Bool("keep")) }),
 	}
 }
 

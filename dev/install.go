@@ -145,7 +145,11 @@ func FindBinaries(bin string) (Cluster, error) {
 	}
 	c := Cluster{Bin: bin}
 	var missing []error
-	for _, name := range []string{"understudy", "address-keeper", "check-runner", "consul-watcher", "handler-runner", "file-sync", "postgres-helper", "config-helper", "backup-runner", "job-runner", "monitor", "notes"} {
+	programs := []string{
+		"understudy", "address-keeper", "check-runner", "consul-watcher", "handler-runner", "file-sync",
+		"postgres-helper", "config-helper", "backup-runner", "job-runner", "monitor", "notes",
+	}
+	for _, name := range programs {
 		if _, err := os.Stat(filepath.Join(bin, name)); err != nil {
 			missing = append(missing, fmt.Errorf("find binaries: no %s in %s; run 'make build'", name, bin))
 		}
@@ -219,7 +223,8 @@ func traversable(dir string) error {
 	for up := dir; ; up = filepath.Dir(up) {
 		info, err := os.Stat(up)
 		if err == nil && !canEnter(info, cred.Uid, append(slices.Clone(cred.Groups), cred.Gid)) {
-			return fmt.Errorf("%w: PostgreSQL runs as user %s, which cannot enter %s; choose another --dir, or 'chmod o+x %s'", ErrUsage, postgresUser(), up, up)
+			return fmt.Errorf("%w: PostgreSQL runs as user %s, which cannot enter %s; choose another --dir, or 'chmod o+x %s'",
+				ErrUsage, postgresUser(), up, up)
 		}
 		if up == filepath.Dir(up) {
 			return nil

@@ -31,7 +31,8 @@ func checkPorts(address string) error {
 		case err == nil:
 			_ = listener.Close()
 		case errors.Is(err, syscall.EADDRINUSE):
-			taken = append(taken, fmt.Errorf("port %d on %s is in use by %s; stop it, or choose another --first-address", port, address, listenerOf(address, port)))
+			taken = append(taken, fmt.Errorf("port %d on %s is in use by %s; stop it, or choose another --first-address",
+				port, address, listenerOf(address, port)))
 		default:
 			taken = append(taken, fmt.Errorf("port %d on %s cannot be used: %w", port, address, err))
 		}

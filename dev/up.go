@@ -129,8 +129,10 @@ func plan(opts UpOptions) (*Cluster, error) {
 		if hasNoLayout {
 			return c, nil
 		}
-		if n, runners := len(c.managers()), c.count(cluster.Runner); n != opts.Nodes || runners != opts.Runners || c.count(cluster.Witness) > 0 != opts.Witness {
-			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; run 'understudy dev down --dir %s' first, or leave out --nodes, --runners and --witness", ErrUsage, dir, n, runners, dir)
+		n, runners, hasWitness := len(c.managers()), c.count(cluster.Runner), c.count(cluster.Witness) > 0
+		if n != opts.Nodes || runners != opts.Runners || hasWitness != opts.Witness {
+			return nil, fmt.Errorf("dev up: %w: %s holds a dev cluster of %d nodes and %d runners; "+
+				"run 'understudy dev down --dir %s' first, or leave out --nodes, --runners and --witness", ErrUsage, dir, n, runners, dir)
 		}
 		return c, nil
 	}
