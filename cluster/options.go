@@ -31,18 +31,21 @@ var knownOptions = []Option{
 	{Name: "check_fail_fast", Default: "true", Unit: "true or false", PerNode: true, check: boolean,
 		Effect: "fail a health check at the first error, instead of when its TTL expires"},
 	{Name: "check_ttl_multiplier", Default: "1", Unit: "factor", PerNode: true, check: ttlFactor,
-		Effect: "multiplies the TTL of every health check and of the leader lock's session, and most failover timeouts; 3 suits an unstable network; the drop from the sync set and the failback use the cluster's value, not a node's"},
+		Effect: "multiplies the TTL of every health check and of the leader lock's session, and most failover timeouts; " +
+			"3 suits an unstable network; the drop from the sync set and the failback use the cluster's value, not a node's"},
 	{Name: "consul_raft_multiplier", Default: "1", Unit: "factor", PerNode: true, check: raftFactor,
 		Effect: "Consul's raft_multiplier: multiplies its Raft timeouts; takes effect when Consul restarts"},
 	{Name: "file_rescan_interval", Default: "60s", Unit: "duration", PerNode: true, check: atLeastOneSecond,
 		Effect: "how often every synced folder is scanned in full, in addition to the changes that the kernel reports"},
 	{Name: "heal", Default: string(HealMostRecent), Unit: "most-recent or majority", check: oneOf(HealMostRecent, HealMajority),
-		Effect: "which database is kept after a partition with writes on both sides: the one that was written last, or always the majority's; the other side's writes are exported first"},
+		Effect: "which database is kept after a partition with writes on both sides: " +
+			"the one that was written last, or always the majority's; the other side's writes are exported first"},
 	{Name: "max_lag_on_failover", Default: "1048576", Unit: "bytes", check: nonNegative,
 		Effect: "with sync_mode async: a standby is not promoted if it is further than this behind the position that the active node publishes every 10 s"},
 	{Name: "minority_after", Default: "10s", Unit: "duration", PerNode: true, check: atLeastOneSecond,
 		Effect: "how long a node must be cut off from the majority before it counts as in the minority"},
-	{Name: "minority_mode", Default: string(MinorityActive), Unit: "active, read-only or off", PerNode: true, check: oneOf(MinorityActive, MinorityReadOnly, MinorityOff),
+	{Name: "minority_mode", Default: string(MinorityActive), Unit: "active, read-only or off", PerNode: true,
+		check:  oneOf(MinorityActive, MinorityReadOnly, MinorityOff),
 		Effect: "what a node in the minority does: accept writes, which are at risk; serve only reads; or deny clients"},
 	{Name: "no_failover", Default: "false", Unit: "true or false", PerNode: true, check: boolean,
 		Effect: "never make this node active, either by an election or by set-active"},
@@ -53,7 +56,8 @@ var knownOptions = []Option{
 	{Name: "priority", Default: "100", Unit: "number", PerNode: true, check: nonNegative,
 		Effect: "the node with the higher number wins a tie in an election"},
 	{Name: "sync_mode", Default: string(Available), Unit: "strict, available or async", check: oneOf(Strict, Available, Async),
-		Effect: "strict: commits wait until the sync set can confirm them, except in a minority (see minority_mode); available: the set shrinks to the available standbys; async: commits never wait"},
+		Effect: "strict: commits wait until the sync set can confirm them, except in a minority (see minority_mode); " +
+			"available: the set shrinks to the available standbys; async: commits never wait"},
 }
 
 func lookup(name string) (Option, bool) {

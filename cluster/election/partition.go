@@ -64,7 +64,9 @@ func ElectInMinority(v cluster.View, answers []Answer) Outcome {
 	for _, a := range e.eligible[1:] {
 		e.reject(a.Node, cmp.Or(a.Warning, lossReason(b, best, a)))
 	}
-	return Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead in this minority partition, at %s", best.Node, best.Position), Rejected: e.rejected}
+	return Outcome{Winner: best.Node,
+		Reason:   fmt.Sprintf("%s is furthest ahead in this minority partition, at %s", best.Node, best.Position),
+		Rejected: e.rejected}
 }
 
 // minorityRejectReason returns why a node cannot serve its minority, or "".
@@ -149,7 +151,8 @@ func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, strin
 	case minority.wasBehind(majority):
 		return false, fmt.Sprintf("%s was outdated before it was cut off: it lacks the commits since %s", minority.Node, formatTime(majority.LastWrite.First))
 	case minority.wasDownWhileWritten(majority):
-		return false, fmt.Sprintf("%s is outdated: its minority had no primary from %s on, while %s took writes", minority.Node, formatTime(minority.outage().From), majority.Node)
+		return false, fmt.Sprintf("%s is outdated: its minority had no primary from %s on, while %s took writes",
+			minority.Node, formatTime(minority.outage().From), majority.Node)
 	}
 	apart, later := majority.LastWrite.clockDistance(*minority.LastWrite), minority.LastWrite.At.Sub(majority.LastWrite.At)
 	switch {
@@ -158,9 +161,11 @@ func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, strin
 	case majority.LastWrite.Clock.IsZero() || minority.LastWrite.Clock.IsZero():
 		return false, fmt.Sprintf("the clock of %s or %s is not known, so their commits cannot be compared", majority.Node, minority.Node)
 	case apart > ClockSkew:
-		return false, fmt.Sprintf("the clocks of %s and %s may be %s apart, so their commits cannot be compared", majority.Node, minority.Node, apart.Round(100*time.Millisecond))
+		return false, fmt.Sprintf("the clocks of %s and %s may be %s apart, so their commits cannot be compared",
+			majority.Node, minority.Node, apart.Round(100*time.Millisecond))
 	}
-	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s", majority.Node, formatTime(majority.LastWrite.At), minority.Node, formatTime(minority.LastWrite.At))
+	return later > ClockSkew, fmt.Sprintf("the last commit on %s was at %s, on %s at %s",
+		majority.Node, formatTime(majority.LastWrite.At), minority.Node, formatTime(minority.LastWrite.At))
 }
 
 // isOutdatedBy reports whether the minority node a has missed more than MaxMissed of o's commits

@@ -255,7 +255,8 @@ func (j *judge) backups() {
 		j.add(BackupDrill, "", Warning, backups.DamagedFilesRemedy+".", "the backups of files have failed their last verification").addCauses("verification")
 	}
 	if report.DrillProblem != "" {
-		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'. If that fails too, run 'understudy backup verify'.",
+		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'. "+
+			"If that fails too, run 'understudy backup verify'.",
 			"%s", report.DrillProblem).addCauses("drill")
 	}
 }
@@ -411,7 +412,8 @@ func (j *judge) jobs(n Node) {
 	}
 	switch {
 	case report.Problem != "":
-		j.add(JobsStuck, n.Name, Warning, "See 'understudy jobs list', and 'systemctl status understudy-job-runner' there.", "on %s, %s", n.Name, report.Problem)
+		j.add(JobsStuck, n.Name, Warning, "See 'understudy jobs list', and 'systemctl status understudy-job-runner' there.",
+			"on %s, %s", n.Name, report.Problem)
 	case n.Kind == cluster.Manager && !n.Report.Vitals.At.IsZero() && !active.At.IsZero() && report.Declared != active.Jobs.Declared:
 		j.add(JobsStuck, n.Name, Warning, "Make jobs: the same in understudy.yaml of all managers, and restart understudy-job-runner.",
 			"%s declares other jobs than %s, so a failover would change what runs", n.Name, j.active)
