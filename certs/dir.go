@@ -86,7 +86,8 @@ func (d Dir) Pair() (tls.Certificate, error) {
 	case errors.Is(err, fs.ErrPermission):
 		return cert, fmt.Errorf("load certificate of this node: %w", withPermissionHint(err, d.KeyFile()))
 	case err != nil:
-		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; on a manager 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again",
+		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; "+
+			"on a manager 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again",
 			d.CertFile(), d.KeyFile(), err)
 	}
 	return cert, nil

@@ -263,7 +263,8 @@ func tokenError(err error) error {
 	}
 	if errors.Is(err, registry.ErrRefused) {
 		return api.Errorf(http.StatusForbidden, api.CodeToken,
-			"the join token is no longer valid: %v; if the host is already a member, remove it with 'understudy cluster nodes remove', then get a new token with 'understudy cluster token create'", err)
+			"the join token is no longer valid: %v; if the host is already a member, remove it with 'understudy cluster nodes remove', "+
+				"then get a new token with 'understudy cluster token create'", err)
 	}
 	return err
 }

@@ -139,7 +139,8 @@ func (s CARotation) ask(ctx context.Context) (view cluster.View, has map[string]
 	for _, name := range s.order(view) {
 		var trusted certs.Trusted
 		if err := s.Peers.Certificates(ctx, view.Nodes[name], &trusted); err != nil {
-			return view, nil, fmt.Errorf("%s does not answer, and every member must learn of the new CA: bring it back, or remove it with 'understudy cluster nodes remove %s', and repeat the command: %w", name, name, err)
+			return view, nil, fmt.Errorf("%s does not answer, and every member must learn of the new CA: bring it back, "+
+				"or remove it with 'understudy cluster nodes remove %s', and repeat the command: %w", name, name, err)
 		}
 		has[name] = trusted
 	}

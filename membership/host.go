@@ -86,7 +86,8 @@ func CheckUnits(ctx context.Context, h *node.Host) error {
 		}
 	}
 	if len(enabled) > 0 {
-		problems = append(problems, fmt.Errorf("systemd would start %s at boot, but only understudy may start the application; run 'sudo systemctl disable %s', which stops nothing",
+		problems = append(problems, fmt.Errorf("systemd would start %s at boot, but only understudy may start the application; "+
+			"run 'sudo systemctl disable %s', which stops nothing",
 			strings.Join(enabled, ", "), strings.Join(enabled, " ")))
 	}
 	return errors.Join(problems...)
@@ -129,12 +130,16 @@ func checkTrigger(unit string, d services.Definition, listed config.Services, po
 	}
 	var problems []error
 	if d.Persistent {
-		problems = append(problems, fmt.Errorf("each new active node would repeat the last run of %s, because each host keeps its own record of runs; remove Persistent= from it, or replace it with an entry under jobs: in understudy.yaml", unit))
+		problems = append(problems, fmt.Errorf("each new active node would repeat the last run of %s, "+
+			"because each host keeps its own record of runs; "+
+			"remove Persistent= from it, or replace it with an entry under jobs: in understudy.yaml", unit))
 	}
 	managed := append([]string{postgres, "postgresql.service"}, listed.Units()...)
 	for _, started := range d.Leaves {
 		if !slices.ContainsFunc(managed, func(u string) bool { return cluster.UnitName(u) == started }) {
-			problems = append(problems, fmt.Errorf("%[1]s would keep running on a former active node, because the stop of %[2]s does not stop it; add PartOf=%[2]s to its [Unit] section, or list it under services: in understudy.yaml", started, unit))
+			problems = append(problems, fmt.Errorf("%[1]s would keep running on a former active node, "+
+				"because the stop of %[2]s does not stop it; "+
+				"add PartOf=%[2]s to its [Unit] section, or list it under services: in understudy.yaml", started, unit))
 		}
 	}
 	return errors.Join(problems...)
@@ -148,7 +153,8 @@ func checkWants(unit string, d services.Definition, listed config.Services) erro
 	var problems []error
 	for _, leader := range listed.Leader {
 		if slices.Contains(d.Wants, cluster.UnitName(leader)) {
-			problems = append(problems, fmt.Errorf("the leader unit %[1]s would run on every member, because %[2]s starts it; remove it from Wants=, Requires= and BindsTo= of %[2]s, or move %[2]s to leader: in understudy.yaml", leader, unit))
+			problems = append(problems, fmt.Errorf("the leader unit %[1]s would run on every member, because %[2]s starts it; "+
+				"remove it from Wants=, Requires= and BindsTo= of %[2]s, or move %[2]s to leader: in understudy.yaml", leader, unit))
 		}
 	}
 	return errors.Join(problems...)
@@ -203,7 +209,8 @@ func freePorts(h *node.Host, ports []config.Port) []error {
 	for _, p := range ports {
 		address := p.On(h.Record.Node.Address)
 		if err := tryListen(address, p.UDP); err != nil {
-			taken = append(taken, fmt.Errorf("%s cannot listen on %s: %w; stop the process that listens there, or change the port in understudy.yaml", p.Of, address, err))
+			taken = append(taken, fmt.Errorf("%s cannot listen on %s: %w; "+
+				"stop the process that listens there, or change the port in understudy.yaml", p.Of, address, err))
 		}
 	}
 	return taken

@@ -223,7 +223,8 @@ func (j *joining) checkClock(ctx context.Context) error {
 	apart := ours.Sub(theirs)
 	switch sure := apart.Abs() - took; {
 	case sure > clockApart:
-		return fmt.Errorf("%w: %s; correct this clock ('timedatectl set-ntp true') or that of %s, and repeat the command", ErrClock, difference(apart, j.contact), j.contact)
+		return fmt.Errorf("%w: %s; correct this clock ('timedatectl set-ntp true') or that of %s, and repeat the command",
+			ErrClock, difference(apart, j.contact), j.contact)
 	case sure > election.ClockSkew:
 		j.progress(difference(apart, j.contact) + "; correct it ('timedatectl set-ntp true'): after a partition, the clocks decide which node wrote last")
 	}

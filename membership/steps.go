@@ -167,7 +167,8 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	case r.Kind != "" && r.Kind != rec.Node.Kind:
 		return fmt.Errorf("an unfinished 'understudy cluster %s --kind %s' is on this host; repeat it with that kind", command, rec.Node.Kind)
 	case r.Name != "" && r.Name != rec.Node.Name || r.Address != "" && r.Address != rec.Node.Address:
-		return fmt.Errorf("an unfinished 'understudy cluster %s' as %s at %s is on this host; repeat it with that name and address", command, rec.Node.Name, rec.Node.Address)
+		return fmt.Errorf("an unfinished 'understudy cluster %s' as %s at %s is on this host; repeat it with that name and address",
+			command, rec.Node.Name, rec.Node.Address)
 	case command == "join":
 		return checkSameOptions(command, r.Options, rec.Node.Options)
 	case slices.Contains(rec.Done, recordStep):

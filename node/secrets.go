@@ -28,7 +28,8 @@ func (h *Host) Secret(holder registry.Holder) (string, error) {
 	case errors.Is(err, fs.ErrPermission):
 		return "", fmt.Errorf("read the token for Consul: %w; run it as root, for instance with sudo", err)
 	case errors.Is(err, fs.ErrNotExist):
-		return "", fmt.Errorf("read the token for Consul: %w; 'understudy cluster start' and 'join' create it; if it was lost, remove this node and join it again", err)
+		return "", fmt.Errorf("read the token for Consul: %w; 'understudy cluster start' and 'join' create it; "+
+			"if it was lost, remove this node and join it again", err)
 	case err != nil:
 		return "", fmt.Errorf("read the token for Consul: %w", err)
 	}
