@@ -117,16 +117,19 @@ func (e *events) recordTallies(now time.Time) {
 		*t = tally{}
 		switch key.action {
 		case replica.Follow:
-			e.record(fmt.Sprintf("%s had no room to keep a version of %s that it removed or replaced: %s; only a backup may still have the old content", e.node, files, examples))
+			e.record(fmt.Sprintf("%s had no room to keep a version of %s that it removed or replaced: %s; "+
+				"only a backup may still have the old content", e.node, files, examples))
 			t.notBefore = now.Add(time.Hour) // a large file may be replaced all the time
 		case replica.Merge:
 			e.record(fmt.Sprintf("%s merged %s from %s: %s", e.node, files, key.peer, examples))
 		case replica.Conflict:
-			e.record(fmt.Sprintf("%s changed on both %s and %s. The version of %[2]s stays, and the other is kept as %[4]s; see 'understudy files conflicts'", files, e.node, key.peer, examples))
+			e.record(fmt.Sprintf("%s changed on both %s and %s. The version of %[2]s stays, and the other is kept as %[4]s; "+
+				"see 'understudy files conflicts'", files, e.node, key.peer, examples))
 		case replica.Undelete:
 			e.record(fmt.Sprintf("%s is no longer active and takes back its unconfirmed removal of %s: %s", e.node, files, examples))
 		case replica.Revert:
-			e.record(fmt.Sprintf("%s reverted %s that changed there while it was not active, or that it found in a replaced folder: %s; see 'understudy files versions PATH'", e.node, files, examples))
+			e.record(fmt.Sprintf("%s reverted %s that changed there while it was not active, or that it found in a replaced folder: %s; "+
+				"see 'understudy files versions PATH'", e.node, files, examples))
 			t.notBefore = now.Add(time.Hour) // a service that writes on standbys must not flood the history
 		}
 	}

@@ -308,7 +308,8 @@ func (f *folder) explain(err error) error {
 			"Then, or if the files are lost, create a new marker. That fetches the files from the other nodes, "+
 			"and undoes the changes since the marker went missing, even on the active node: %[3]s", marker, folders.MarkerDir, folders.MarkerCommand(marker))
 	case errors.Is(err, syscall.EROFS):
-		err = fmt.Errorf("%w. Mount it writable. Then, or if the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
+		err = fmt.Errorf("%w. Mount it writable. "+
+			"Then, or if the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)
 	case isShortage(err):
 		return err
 	}

@@ -74,7 +74,8 @@ func (e *Engine) DecideRemoval(ctx context.Context, folder cluster.FilePath, con
 		return decision(r)
 	})
 	if obstacle != "" {
-		return 0, fmt.Errorf("%q is in the way of a directory that would come back; move it away on %s and repeat the command", s.fullName(obstacle), e.opts.Name)
+		return 0, fmt.Errorf("%q is in the way of a directory that would come back; move it away on %s and repeat the command",
+			s.fullName(obstacle), e.opts.Name)
 	}
 	if err == nil && files > 0 {
 		e.events.record(fmt.Sprintf("an operator %s the removal of %s from %s", verb, cluster.Plural(files, "file"), s.Name))

@@ -189,7 +189,8 @@ func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []c
 		if p.here.Changes > 0 {
 			message += fmt.Sprintf(". Known to be missing: %s", p.here)
 		}
-		list = append(list, condition{key: "unmerged " + name, message: message + ". They are added as soon as " + name + " can be reached and its file-sync works"})
+		list = append(list, condition{key: "unmerged " + name,
+			message: message + ". They are added as soon as " + name + " can be reached and its file-sync works"})
 	}
 	return list
 }
