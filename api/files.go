@@ -275,7 +275,8 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 		count, badCount := strconv.Atoi(cmp.Or(r.FormValue("standbys"), "1"))
 		timeout, badTimeout := time.ParseDuration(cmp.Or(r.FormValue("timeout"), "10s"))
 		if badCount != nil || badTimeout != nil || count < 1 || timeout <= 0 || timeout > maxWaitTimeout {
-			fail(w, Errorf(http.StatusBadRequest, CodeBadRequest, "standbys must be 1 or more, and timeout a duration of up to %s, such as 10s", maxWaitTimeout))
+			fail(w, Errorf(http.StatusBadRequest, CodeBadRequest,
+				"standbys must be 1 or more, and timeout a duration of up to %s, such as 10s", maxWaitTimeout))
 			return
 		}
 		notActive := Errorf(http.StatusServiceUnavailable, CodeNotActive, "this node is not active, so files that are written here are not replicated")

@@ -101,7 +101,8 @@ func (e *elector) checkVacant(ctx context.Context) error {
 	case err != nil || !r.Open:
 		return nil
 	case view.Paused():
-		return fmt.Errorf("%s is still active without the lock, because the cluster is paused; 'understudy cluster resume' fences it and allows an election", elected.Name)
+		return fmt.Errorf("%s is still active without the lock, because the cluster is paused; "+
+			"'understudy cluster resume' fences it and allows an election", elected.Name)
 	}
 	return fmt.Errorf("%s is still active, although it does not reach Consul; repair its Consul agent, or shut that host down first", elected.Name)
 }

@@ -152,7 +152,9 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 // Standbys can stream as soon as they have slots. Until replay has reached the end of WAL, that may
 // be a torn record, and they get them only after the fork. Otherwise they would confirm a position
 // beyond the fork, and PostgreSQL would let no commit below it wait. See also pgrepl/torn.go.
-func (p *promoter) endRecovery(ctx context.Context, view cluster.View, value cluster.Leader, want cluster.Quorum, skip int) (lease Lease, start wal.Position, err error) {
+func (p *promoter) endRecovery(
+	ctx context.Context, view cluster.View, value cluster.Leader, want cluster.Quorum, skip int,
+) (lease Lease, start wal.Position, err error) {
 	before, after := p.otherManagers(view), []string(nil)
 	if db := p.db.cached(); db.Replayed < db.Position.LSN {
 		before, after = after, before
@@ -196,7 +198,9 @@ func timelinesToSkip(tl, above wal.Timeline) int {
 // waitForStandbys waits until k standbys have the start of the new timeline, and returns the quorum
 // that is then in effect. After standbysTimeout, sync_mode available continues with the standbys
 // that are there. sync_mode strict calls onDelay and keeps waiting; see watchProgress.
-func (p *promoter) waitForStandbys(ctx context.Context, view cluster.View, want cluster.Quorum, start wal.Position, onDelay func() error) (cluster.Quorum, error) {
+func (p *promoter) waitForStandbys(
+	ctx context.Context, view cluster.View, want cluster.Quorum, start wal.Position, onDelay func() error,
+) (cluster.Quorum, error) {
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	ctx, cancel := context.WithCancel(ctx)

@@ -107,7 +107,8 @@ func (r *Runner) Queue() (api.JobQueue, error) {
 		return nil, api.Errorf(http.StatusNotFound, api.CodeNotFound,
 			"understudy.yaml on %s declares no jobs; after you add one, restart understudy-job-runner", r.self.Name)
 	}
-	return nil, api.Errorf(http.StatusServiceUnavailable, api.CodeNoActive, "the queue is not open: %s", cmp.Or(*r.problem.Load(), "this node has just become active"))
+	return nil, api.Errorf(http.StatusServiceUnavailable, api.CodeNoActive, "the queue is not open: %s",
+		cmp.Or(*r.problem.Load(), "this node has just become active"))
 }
 
 // requests implements api.JobQueue.
