@@ -122,7 +122,8 @@ func fillPgbench(ctx context.Context, dir string, in instance, scale int) (tool 
 func (b *bench) restore(ctx context.Context) (err error) {
 	const scaleOf10GB = 640
 	address := netip.MustParseAddr(b.rig.Nodes[len(b.rig.Nodes)-1].Address).Next()
-	single, err := rig.Up(ctx, dev.UpOptions{Dir: b.Dir + "-r", Nodes: 1, FirstAddress: address.String(), Bin: b.Bin, Options: []string{"check_ttl_multiplier=10"}})
+	single, err := rig.Up(ctx, dev.UpOptions{Dir: b.Dir + "-r", Nodes: 1,
+		FirstAddress: address.String(), Bin: b.Bin, Options: []string{"check_ttl_multiplier=10"}})
 	if err != nil {
 		return err
 	}

@@ -28,7 +28,8 @@ func contents(ctx context.Context, h *history, upTo int64, keys []string, active
 	read := func(node string, conn *pgx.Conn) error {
 		c, err := readContents(ctx, node, upTo, conn)
 		for _, key := range keys {
-			reads = append(reads, Op{Client: "final read on " + node, Node: node, Key: key, Action: Read, Value: c.Registers[key], Outcome: OK, Call: began, Return: h.now()})
+			reads = append(reads, Op{Client: "final read on " + node, Node: node, Key: key,
+				Action: Read, Value: c.Registers[key], Outcome: OK, Call: began, Return: h.now()})
 		}
 		all = append(all, c)
 		return err

@@ -121,7 +121,8 @@ func (r Report) print(w io.Writer) {
 	fmt.Fprintf(w, "  operations     %d: %d reads, %d writes acknowledged, %d indeterminate, %d refused\n",
 		r.Operations, r.Reads, r.Acknowledged, r.Indeterminate, r.Refused)
 	fmt.Fprintf(w, "                 %d commits cancelled, %d exported after splits; %d uploads confirmed\n", r.Unconfirmed, r.Exported, r.Uploads)
-	fmt.Fprintf(w, "  active nodes   %d epochs, %d write periods; outside splits, two databases acknowledged writes for %.0f ms\n", r.Epochs, r.WritePeriods, r.TwoWritersMs)
+	fmt.Fprintf(w, "  active nodes   %d epochs, %d write periods; outside splits, two databases acknowledged writes for %.0f ms\n",
+		r.Epochs, r.WritePeriods, r.TwoWritersMs)
 	var worst Round
 	var slowest Round
 	for _, round := range r.Rounds {
@@ -132,7 +133,8 @@ func (r Report) print(w io.Writer) {
 			slowest = round
 		}
 	}
-	fmt.Fprintf(w, "  longest outage %d ms in round %d; longest recovery %d ms in round %d\n", worst.OutageMs, worst.Number, slowest.RecoveredMs, slowest.Number)
+	fmt.Fprintf(w, "  longest outage %d ms in round %d; longest recovery %d ms in round %d\n",
+		worst.OutageMs, worst.Number, slowest.RecoveredMs, slowest.Number)
 	fmt.Fprintf(w, "  violations     %d\n", len(r.Violations))
 	for _, v := range r.Violations {
 		fmt.Fprintf(w, "\nVIOLATION in round %d: %s: %s\n", v.Round, v.Kind, v.Message)

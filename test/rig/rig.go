@@ -31,7 +31,8 @@ type Rig struct {
 // Up creates a cluster in a folder that holds none. If that fails, it takes down what it created.
 func Up(ctx context.Context, opts dev.UpOptions) (*Rig, error) {
 	if _, err := dev.Open(opts.Dir); err == nil {
-		return nil, fmt.Errorf("%w: %s holds a dev cluster; run 'understudy dev down --dir %s' first, or choose another --dir", dev.ErrUsage, opts.Dir, opts.Dir)
+		return nil, fmt.Errorf("%w: %s holds a dev cluster; run 'understudy dev down --dir %s' first, or choose another --dir",
+			dev.ErrUsage, opts.Dir, opts.Dir)
 	}
 	made, err := dev.Up(ctx, opts)
 	if err != nil {
