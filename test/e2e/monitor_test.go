@@ -173,6 +173,10 @@ func (w watched) changeSettings(t *testing.T) {
 	}
 	want("work_mem", "4MB")
 	expect(t, w.cluster(t, "node3", "events"), 0, "PostgreSQL's work_mem: 16MB -> default, by ")
+
+	expect(t, set("max_slot_wal_keep_size=100TB"), 0)
+	w.waitDoctor(t, "node2", "advice    the database's disk has room for", "may keep 104858624 MB")
+	expect(t, set("max_slot_wal_keep_size="), 0)
 }
 
 // useProfile runs commands from a machine that is not a member, also after the node that it was
