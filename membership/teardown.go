@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/deadman"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/registry"
@@ -94,7 +95,8 @@ func beginTeardown(ctx context.Context, h *node.Host, force bool) error {
 	if h.Record.Command == teardown {
 		return nil
 	}
-	unnoticed := !h.Record.Removed && hasTombstone(ctx, h)
+	// A server that cannot read its tombstone may be needed for a quorum, so that case needs force.
+	unnoticed := !h.Record.Removed && (force && sawTombstone(h) || hasTombstone(ctx, h))
 	if unnoticed {
 		h.Record.Removed = true
 	}
@@ -176,6 +178,13 @@ func hasTombstone(ctx context.Context, h *node.Host) bool {
 	}
 	defer reg.Close()
 	removed, _ := reg.Store.HasTombstone(ctx, h.Record.Node.Name) // mayTearDown reports a Consul that fails
+	return removed
+}
+
+// sawTombstone reports whether handler-runner has learned of this host's removal.
+func sawTombstone(h *node.Host) bool {
+	view, _ := statefile.Read[cluster.View](h.Layout.Known()) // empty if there is none
+	_, removed := view.Removed[h.Record.Node.Name]
 	return removed
 }
 

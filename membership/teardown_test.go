@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
@@ -113,6 +114,22 @@ func TestRemovedMinorityIsNotForgotten(t *testing.T) {
 		if err != nil || !strings.Contains(fmt.Sprint(left), "minority") {
 			t.Errorf("%s: with force: got %v, %v; want a warning", state, left, err)
 		}
+	}
+}
+
+// A removed server without a Consul leader cannot leave, so its record does not show the removal.
+// The other server may need its vote, so only force tears it down.
+func TestTeardownOfRemovedServerWithoutLeader(t *testing.T) {
+	h, asked := managerHost(t, false)
+	must(t, statefile.Write(h.Layout.Known(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
+	if _, err := Teardown(t.Context(), h, false, noProgress); err == nil {
+		t.Fatal("torn down without force")
+	}
+	_, err := Teardown(t.Context(), h, true, noProgress)
+	must(t, err)
+	unit := h.Config.Postgres.Unit
+	if got := asked(); !slices.Contains(got, "disable "+unit) || slices.Contains(got, "start "+unit) {
+		t.Errorf("got %q, want %s disabled and not started", got, unit)
 	}
 }
 
