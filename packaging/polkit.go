@@ -7,7 +7,7 @@ import (
 
 // PolkitRule returns a polkit rule that lets the user understudy start, stop, kill and reset the
 // given units. The user may also stop understudy's own units, which a removed node does, and start
-// Consul, whose certificate may have expired. The rule denies every other use of manage-units. Unit
+// Consul, after a renewal or to leave Raft. The rule denies every other use of manage-units. Unit
 // names must include their suffix, such as ".service".
 //
 // The user may stop and kill the units in stopOnly, and reload and restart those in configured, if
