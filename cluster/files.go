@@ -136,6 +136,7 @@ type Term struct {
 	Promoting bool   // it is about to serve the majority
 	Minority  bool   // it serves a minority partition
 	Epoch     Epoch  // the latest in which it took the leader lock, or was cut off
+	Missing   bool   // there is no record: none was written yet, or it was deleted
 }
 
 // FilePath is the path of a file, starting with its folder as written in understudy.yaml. It can

@@ -46,8 +46,11 @@ func Open(o Options) (*Engine, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{opts: o, stateDir: stateDir(o.StateDir), cancel: cancel, owners: newOwners(o.Ownership)}
 	e.role = openRole(e.stateDir, o.Logger)
+	e.opts.Term = rememberingLastTerm(o.Term, func(epoch cluster.Epoch) bool {
+		return e.role.get().epoch > epoch || e.network.knowsEpochAfter(epoch)
+	})
 	if o.StartsCluster {
-		e.opts.Term = servingUntilFirstTerm(o.Term, func() bool {
+		e.opts.Term = servingUntilFirstTerm(e.opts.Term, func() bool {
 			active := e.role.get().LastActive
 			return active != "" && active != o.Name
 		})

@@ -28,6 +28,28 @@ func servingUntilFirstTerm(read func() cluster.Term, isReplaced func() bool) fun
 	}
 }
 
+// rememberingLastTerm returns the last term while its record is missing, as after rm -r of the
+// state directory. An active node still serves then, and must not revert the application's writes.
+// handler-runner may be unable to record the end of that term, so a later epoch ends it too.
+func rememberingLastTerm(read func() cluster.Term, knowsEpochAfter func(cluster.Epoch) bool) func() cluster.Term {
+	var mu sync.Mutex // held during the read, so that last never goes back
+	var last cluster.Term
+	return func() cluster.Term {
+		mu.Lock()
+		defer mu.Unlock()
+		term := read()
+		if term.Missing && last.ID != "" {
+			if term = last; knowsEpochAfter(last.Epoch) {
+				term = cluster.Term{ID: last.ID, Epoch: last.Epoch}
+			}
+		}
+		if term.ID != "" {
+			last = term
+		}
+		return term
+	}
+}
+
 // terms knows whether the application may have written to a folder on this node. That is so from
 // the moment the node becomes active until its last files of that term are in the index, however
 // many crashes lie between. It is safe for concurrent use.

@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"errors"
+	"maps"
 	"os"
 	"path/filepath"
 	"runtime/debug"
@@ -75,6 +76,66 @@ func TestTheFirstHostServesOnlyUntilItsFirstTerm(t *testing.T) {
 	for _, recorded = range []cluster.Term{{ID: "1"}, {}} { // then the state file is removed
 		if got := read(); got != recorded {
 			t.Errorf("got %+v, want %+v", got, recorded)
+		}
+	}
+}
+
+// loseTerm returns a switch that deletes the node's record of its term.
+func loseTerm(n *testNode) *atomic.Bool {
+	lost, read := new(atomic.Bool), n.opts.Term
+	n.opts.Term = func() cluster.Term {
+		if lost.Load() {
+			return cluster.Term{Missing: true}
+		}
+		return read()
+	}
+	return lost
+}
+
+func TestADeletedTermLastsUntilTheNodeIsReplaced(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	lost := loseTerm(a)
+	st.activate("a", 1)
+	a.write("x", "old")
+	a.write("deleted", "old")
+	a.run()
+	b.run()
+	a.sendTo(b)
+
+	lost.Store(true)
+	a.write("x", "new")
+	a.write("y", "new")
+	must(t, os.Remove(a.path("deleted")))
+	a.sendTo(b)
+	want := map[string]string{"x": "new", "y": "new"}
+	if !maps.Equal(b.contents(), want) {
+		t.Fatalf("after the wait, b has %v", b.contents())
+	}
+
+	st.activate("b", 2)
+	eventually(t, "a closes its term", func() bool {
+		s, _ := a.engine.folders[0].state()
+		return s.terms.get().Closed == "1"
+	})
+	a.write("x", "edited on a standby")
+	st.recorded(t, "a reverted 1 file")
+	allHave(t, want, a, b)
+}
+
+func TestAWaitFailsOnAnActiveNodeThatDoesNotKnowItsTerm(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	loseTerm(a).Store(true)
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	inSync(t, 1, a, b)
+	a.write("x", "new")
+	for _, strict := range []bool{false, true} {
+		err := a.engine.Wait(t.Context(), cluster.FilesWait{Count: 1, Strict: strict})
+		if err == nil || !strings.Contains(err.Error(), "does not know that this node is active") {
+			t.Errorf("strict %t: got %v, and b has %v", strict, err, b.contents())
 		}
 	}
 }

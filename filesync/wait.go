@@ -64,6 +64,9 @@ func (e *Engine) vanished() (n uint64) {
 func (e *Engine) catchUp(ctx context.Context, w cluster.FilesWait, folders []*folder, removals bool) error {
 	for _, f := range folders {
 		err := f.catchUp(ctx, removals && w.Full)
+		if err == nil && (w.Strict || e.role.get().active == e.opts.Name) { // Strict comes from an active node
+			err = f.checkTerm()
+		}
 		if err == nil && removals && !w.Full {
 			err = f.waitUntilJudged(ctx, f.unjudged())
 		}
@@ -127,6 +130,21 @@ func (f *folder) catchUp(ctx context.Context, removals bool) error {
 		return err
 	}
 	return s.indexChanges(ctx, removals)
+}
+
+var errNoTerm = errors.New("file-sync does not know that this node is active, " +
+	"so it may undo the application's writes. Its handler.json may have been deleted. " +
+	"Hand over with 'understudy cluster set-active --skip-files NAME'")
+
+// checkTerm fails on an active node that takes the application's writes for those on a standby.
+// They get no version, so no peer would seem to lack them.
+func (f *folder) checkTerm() error {
+	term := f.engine.opts.Term()
+	s, _ := f.state()
+	if !term.Serving && (term.Missing || s != nil && s.terms.phase(term) == termClosed) {
+		return errNoTerm
+	}
+	return nil
 }
 
 // waitForSession returns when the folder is scanned and its replica meets a condition. It fails at

@@ -302,7 +302,8 @@ func (l latch) Unlock() { <-l }
 func ReadTerm(stateFile string) cluster.Term {
 	s, err := statefile.Read[savedState](stateFile)
 	if err != nil {
-		return cluster.Term{Serving: !errors.Is(err, fs.ErrNotExist)}
+		missing := errors.Is(err, fs.ErrNotExist)
+		return cluster.Term{Serving: !missing, Missing: missing}
 	}
 	term := cluster.Term{Promoting: s.State == cluster.Promoting, Minority: s.State == cluster.ActiveMinority, Epoch: s.LockEpoch}
 	if s.Minority != nil {
