@@ -190,7 +190,7 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	case p.Before.Unarchived:
 		printUnarchived(w, p, inCluster)
 	case p.Before.At.Equal(p.At) && !p.Before.Unmerged:
-		fmt.Fprintln(w, "           This is a consistent point: the files were backed up at that time.")
+		fmt.Fprintln(w, "           This is a consistent point: the database is restored to when a backup of files began.")
 	case inCluster:
 		fmt.Fprintln(w, "           Files from between two backups come from the versions that file-sync keeps.")
 	default:
