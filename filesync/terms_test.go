@@ -138,6 +138,26 @@ func TestAWaitFailsOnAnActiveNodeThatDoesNotKnowItsTerm(t *testing.T) {
 			t.Errorf("strict %t: got %v, and b has %v", strict, err, b.contents())
 		}
 	}
+	if err := a.engine.Drain(t.Context()); err != nil {
+		t.Errorf("a shutdown does not send the files that have a version: %v", err)
+	}
+}
+
+// The last view that a has read still names it as the active node.
+func TestAWaitWorksOnANodeThatWasReplacedWithoutConsul(t *testing.T) {
+	st, a, b := pair(t)
+	a.sendTo(b)
+	st.fail(true)
+	eventually(t, "a loses Consul", func() bool { return !a.engine.role.get().current })
+	st.activate("b", 2)
+	var view cluster.View
+	st.change(func(v *cluster.View) { view = *v })
+	eventually(t, "a closes its term", func() bool {
+		b.engine.SetView(view)
+		s, _ := a.engine.folders[0].state()
+		return s.terms.get().Closed == "1"
+	})
+	a.sendTo(b)
 }
 
 // b was reverted to a snapshot from before its first term, and returns as a standby.

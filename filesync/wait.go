@@ -23,10 +23,18 @@ const maxRounds = 5
 // maxRounds. If ctx ends first, the error says what is missing. If a folder on this node does not
 // work, it fails at once.
 func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
-	return e.wait(ctx, w, e.folders)
+	if err := e.wait(ctx, w, e.folders); err != nil {
+		return err
+	}
+	role := e.role.get()
+	isActive := w.Strict || role.current && role.active == e.opts.Name // Strict comes from an active node
+	if isActive && slices.ContainsFunc(e.folders, (*folder).lacksTerm) {
+		return fmt.Errorf("on %s, %w", e.opts.Name, errNoTerm)
+	}
+	return nil
 }
 
-// wait is Wait for some of the folders.
+// wait is Wait for some of the folders. It covers only the changes that get a version.
 func (e *Engine) wait(ctx context.Context, w cluster.FilesWait, folders []*folder) error {
 	if len(folders) == 0 {
 		return nil
@@ -64,9 +72,6 @@ func (e *Engine) vanished() (n uint64) {
 func (e *Engine) catchUp(ctx context.Context, w cluster.FilesWait, folders []*folder, removals bool) error {
 	for _, f := range folders {
 		err := f.catchUp(ctx, removals && w.Full)
-		if err == nil && (w.Strict || e.role.get().active == e.opts.Name) { // Strict comes from an active node
-			err = f.checkTerm()
-		}
 		if err == nil && removals && !w.Full {
 			err = f.waitUntilJudged(ctx, f.unjudged())
 		}
@@ -136,15 +141,12 @@ var errNoTerm = errors.New("file-sync does not know that this node is active, " 
 	"so it may undo the application's writes. Its handler.json may have been deleted. " +
 	"Hand over with 'understudy cluster set-active --skip-files NAME'")
 
-// checkTerm fails on an active node that takes the application's writes for those on a standby.
+// lacksTerm reports whether the folder takes the application's writes for those on a standby.
 // They get no version, so no peer would seem to lack them.
-func (f *folder) checkTerm() error {
+func (f *folder) lacksTerm() bool {
 	term := f.engine.opts.Term()
 	s, _ := f.state()
-	if !term.Serving && (term.Missing || s != nil && s.terms.phase(term) == termClosed) {
-		return errNoTerm
-	}
-	return nil
+	return !term.Serving && (term.Missing || s != nil && s.terms.phase(term) == termClosed)
 }
 
 // waitForSession returns when the folder is scanned and its replica meets a condition. It fails at
