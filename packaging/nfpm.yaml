@@ -38,6 +38,7 @@ overrides:
     recommends: [postgresql-server, logrotate]
 
 deb:
+  compression: gzip:4 # 3% larger than with the default of 9, in a quarter of the time
   triggers:
     # PostgreSQL may be installed later. The trigger then creates the directories of its user.
     interest_noawait: [/usr/lib/postgresql]
