@@ -16,8 +16,8 @@ import (
 type Agent struct{ *conn }
 
 // Leave makes the local agent leave the cluster permanently: it gives up its vote, notifies the
-// other members, and exits. Leave returns when the agent ends. A server ends after some seconds even
-// if no leader has taken its vote away; Raft.Leave notices that.
+// other members, and exits. Leave returns when the agent ends. A server ends after some seconds
+// even if no leader has taken its vote away; Raft.Leave notices that.
 func (c *Agent) Leave(ctx context.Context) error {
 	return c.command(ctx, "leave Consul", "/v1/agent/leave")
 }

@@ -128,7 +128,7 @@ func (p *past) unpack(ctx context.Context, id string, paths []cluster.FilePath, 
 
 // openLive opens a regular file below a host's root, without following links. It returns f with the
 // mode, owner and time of the open file. The application's user can rename a file that it cannot
-// read onto a listed name, and must not become its owner that way. Any other type counts as missing.
+// read onto a listed name, and must not become its owner that way. Other types count as missing.
 func openLive(dir string, f cluster.FileVersion) (*os.File, cluster.FileVersion, error) {
 	root, err := tree.Open(dir)
 	if err != nil {
@@ -151,7 +151,7 @@ func openLive(dir string, f cluster.FileVersion) (*os.File, cluster.FileVersion,
 	return file, f, nil
 }
 
-// openListed returns the target of a link, or opens a file that still has its listed mode and owner.
+// openListed returns the target of a link, or opens a file with its listed mode and owner.
 func openListed(dir string, f cluster.FileVersion) (io.ReadCloser, error) {
 	if !f.Mode.IsRegular() {
 		return io.NopCloser(strings.NewReader(string(f.Target))), nil

@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// Install puts the programs of the present source into dir, with Consul and the example application.
-// It returns their version.
+// Install puts the programs of the present source into dir, with Consul and the example
+// application. It returns their version.
 func Install(dir string) (version string, err error) {
 	top, err := checkout()
 	if err != nil {
