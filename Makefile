@@ -22,7 +22,7 @@ export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
 PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper backup-runner job-runner monitor
 
-.PHONY: help setup build package check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
+.PHONY: help setup build package check test e2e e2e-admin e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -52,10 +52,13 @@ check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 
 	@packaging/long-lines
 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
-check test e2e e2e-backups e2e-jobs e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
+check test e2e e2e-admin e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
-test: PURPOSES := test $(if $(filter ./...,$(PACKAGES)),browser)
-test: build vet ## all tests but those of "make e2e", and 2,000 seeds each of 3 and 5 nodes; PACKAGES=./node/... selects packages
+# Continuous integration has no time for these tests of test/e2e and packaging. "make e2e-admin" runs them.
+export ADMIN_TESTS := TestCertificates|TestNewCA|TestSecrets|TestInterrupts|TestTeardown|TestFailedJoin|TestSnapshots|TestPackages
+
+test: PURPOSES := test
+test: build vet ## all tests but the mutants and those of the e2e targets, and 2,000 seeds each of 3 and 5 nodes; PACKAGES=./node/... selects packages
 	@packaging/setup $(PURPOSES) # after "make build test", the target setup has run without them
 	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
@@ -69,14 +72,23 @@ e2e: build package ## the life of a cluster on whole machines, from git clone to
 	$(GO) test -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
-e2e-backups: build ## backups through ten failovers, on S3, and with bad input (as root)
+e2e-admin: build ## an administrator's rare tasks: new keys, interrupted joins, teardown, snapshots, packages (as root)
+	@packaging/setup test admin
+	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./packaging -run '^($(ADMIN_TESTS))$$'
+
+e2e-backups: build ## the package backup; backups through ten failovers, on S3, and with bad input (as root)
 	@packaging/setup test
 	@packaging/setup s3
+	packaging/test ./backup
 	$(GO) test -v -count=1 -timeout 20m ./test/e2e -run '^TestBackups'
 
 e2e-jobs: build package ## 10,000 jobs on whole machines that lose power, freeze and are cut off (as root)
 	@packaging/setup test
 	$(GO) test -v -count=1 -timeout 20m ./test/hosts -run '^TestJobs' -package $(DIST)/understudy_*.deb
+
+e2e-monitor: build ## alerts, hooks, metrics in Prometheus, the dashboard in Chromium, and remote commands (as root)
+	@packaging/setup test browser
+	$(GO) test -v -count=1 -timeout 20m ./test/e2e -run '^TestMonitor$$'
 
 e2e-ipv6: build package ## a cluster on whole machines that have only IPv6 addresses (as root)
 	@packaging/setup test
@@ -111,7 +123,7 @@ sim-files: ## play FILE_SEEDS=n seeds in the simulator for files, from FIRST=n o
 	$(GO) test -v -count=1 -timeout 12h -run '^TestSimulation' ./filesync/replica -sim.first $(FIRST) -sim.seeds $(FILE_SEEDS)
 
 MUTANT_SEEDS ?= 100000
-sim-mutants: ## switch off one safety measure after the other: the simulator must notice
+sim-mutants: ## switch off one safety measure after the other: the simulator must notice; MUTANT_SEEDS=0 for the quick ones alone
 	$(GO) test -v -timeout 12h -run '^TestMutants$$' ./handlerrunner -sim.mutants=$(MUTANT_SEEDS)
 
 FUZZTIME ?= 50000x

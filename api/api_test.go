@@ -15,12 +15,14 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
@@ -379,7 +381,7 @@ func TestClientErrors(t *testing.T) {
 		"a proxy in between":           {func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "<html>bad gateway", 502) }, "502 Bad Gateway"},
 		"an error in a foreign format": {func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(500); _, _ = w.Write([]byte(`{}`)) }, "500 Internal"},
 		"no JSON":                      {func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("hello")) }, "invalid character"},
-		"an endless body":              {func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(bytes.Repeat([]byte(" "), 2<<20)) }, "unexpected end"},
+		"an endless body":              {func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(bytes.Repeat([]byte(" "), 2<<20)) }, "longer than 1 MiB"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			server := httptest.NewTLSServer(c.handler)
@@ -415,4 +417,58 @@ type signer struct {
 
 func (s signer) Sign(n cluster.Node, csr []byte) ([]byte, error) {
 	return s.ca.Sign(csr, n.Name, n.Address, n.Kind)
+}
+
+// Decoding can take 50 times the size of the text, and every monitor asks every member.
+func TestAReportIsLimited(t *testing.T) {
+	node := &fakeNode{}
+	s := serve(t, node, nil)
+	conf, err := s.dirs["n2"].Clients()
+	check(t, err)
+	client := api.NewMemberClient("127.0.0.2", conf)
+	node.report.History = make(wal.History, 10_000)
+	_, err = client.Report(t.Context(), s.self)
+	check(t, err)
+	node.report.Reason = strings.Repeat("x", maxBody)
+	if _, err := client.Report(t.Context(), s.self); err == nil || !strings.Contains(err.Error(), "longer than") {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}
+
+// The active node asks runners for their offers, and about their attempts.
+func TestAnswersAboutJobsAreLimited(t *testing.T) {
+	var answer atomic.Pointer[any]
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_ = json.NewEncoder(w).Encode(answer.Load())
+	}))
+	defer server.Close()
+	client := api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	port := server.Listener.Addr().(*net.TCPAddr).Port
+	node := cluster.Node{Name: "r1", Address: "127.0.0.1", Ports: cluster.Ports{API: port}}
+
+	// An executor sends up to 1 MiB of output at a time. Each < takes six bytes.
+	largest := jobs.Reply{Output: jobs.Chunk{Data: make([]byte, 1<<20)},
+		Progress: jobs.Progress{strings.Repeat("<", jobs.MaxProgress): nil}}
+	answer.Store(new(any(largest)))
+	_, err := client.Attempt(t.Context(), node, jobs.Order{})
+	check(t, err)
+
+	answer.Store(new(any(jobs.Result{Detail: strings.Repeat("x", 5<<20)})))
+	_, err = client.Attempt(t.Context(), node, jobs.Order{})
+	if err == nil || !strings.Contains(err.Error(), "longer than 5 MiB") {
+		t.Errorf("an attempt: got %v, want a refusal", err)
+	}
+	if _, err := client.JobOffer(t.Context(), node); err == nil || !strings.Contains(err.Error(), "longer than 1 MiB") {
+		t.Errorf("an offer: got %v, want a refusal", err)
+	}
+}
+
+// The dashboard has the same certificate as the API, and anybody can announce its port.
+func TestClockRefusesAnotherServer(t *testing.T) {
+	other := httptest.NewTLSServer(http.NotFoundHandler())
+	defer other.Close()
+	client := api.NewClient(other.Client().Transport.(*http.Transport).TLSClientConfig)
+	if _, _, err := client.Clock(t.Context(), other.Listener.Addr().String()); err == nil {
+		t.Error("a server without the API counts as a member")
+	}
 }

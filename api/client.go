@@ -15,6 +15,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/logs"
 )
@@ -69,6 +70,23 @@ func dialerFor(own, host string) *net.Dialer {
 
 // maxAnswer has room for the versions of some 300,000 files.
 const maxAnswer = 128 << 20
+
+// maxAttemptAnswer has room for 1 MiB of output in base64, and for a job's progress. JSON can make
+// the names of its files six times as long.
+const maxAttemptAnswer = 2<<20 + 6*jobs.MaxProgress
+
+// answerLimit returns how long the answer to a request may be. Daemons ask even runners and
+// witnesses for the short ones, and decoding can take 50 times their size. A report has some
+// kilobytes, and grows by some 40 bytes with each timeline.
+func answerLimit(path string) int {
+	switch path {
+	case "/api/v1/ping", "/api/v1/node", "/api/v1/minority-vote", "/api/v1/jobs/offer":
+		return maxBody
+	case "/api/v1/jobs/attempt":
+		return maxAttemptAnswer
+	}
+	return maxAnswer
+}
 
 const handshakeTimeout = 5 * time.Second
 
@@ -174,6 +192,9 @@ func (c *Client) Clock(ctx context.Context, address string) (shows time.Time, to
 		return shows, 0, fmt.Errorf("ask %s: %w", address, err)
 	}
 	defer resp.Body.Close()
+	if resp.StatusCode == http.StatusNotFound { // the dashboard has the same certificate
+		return shows, 0, fmt.Errorf("ask %s: this is not the port of understudy's API", address)
+	}
 	// Every response has a Date header, in whole seconds.
 	shows, err = http.ParseTime(resp.Header.Get("Date"))
 	if err != nil {
@@ -217,9 +238,13 @@ func (c *Client) do(ctx context.Context, method, url, who string, in, out any) e
 		return err
 	}
 	defer resp.Close()
-	text, err := io.ReadAll(io.LimitReader(resp, maxAnswer))
+	limit := answerLimit(req.URL.Path)
+	text, err := io.ReadAll(io.LimitReader(resp, int64(limit)+1))
 	if err != nil {
 		return fmt.Errorf("ask %s: %w", who, err)
+	}
+	if len(text) > limit {
+		return fmt.Errorf("ask %s: the answer is longer than %d MiB", who, limit>>20)
 	}
 	if out == nil {
 		return nil

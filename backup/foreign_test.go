@@ -56,6 +56,15 @@ func TestFindIgnoresForeignTimeline(t *testing.T) {
 	check("on another timeline 2", true)
 	must(t, os.WriteFile(own, []byte(history), 0o644))
 	check("on that timeline 2", false)
+
+	// A restore must not reuse a timeline of which only the history has arrived.
+	next := filepath.Join(r.host.Layout.Root, "00000003.history")
+	must(t, os.WriteFile(next, []byte(history+"2\t0/A000000\tended\n"), 0o644))
+	must(t, r.Database.Push(ctx, next))
+	p, err := r.Find(ctx, time.Now().Add(time.Second), nil)
+	if must(t, err); p.Highest != 3 {
+		t.Errorf("the highest timeline is %d, want 3", p.Highest)
+	}
 }
 
 // All hosts are lost, so no cluster can say which timeline is its own.

@@ -67,9 +67,14 @@ func (r *Repository) find(ctx context.Context, at time.Time, reg *registry.Clien
 	if p.Foreign, err = r.foreignTimelines(ctx, p.Database, reg); err != nil {
 		return p, err
 	}
-	if len(archive) > 0 {
-		p.Highest = archive[len(archive)-1].Timeline
+	taken, err := r.Database.Timelines(ctx, p.Database) // a history is archived before any segment
+	if err != nil {
+		return p, err
 	}
+	if len(archive) > 0 {
+		taken = append(taken, archive[len(archive)-1].Timeline)
+	}
+	p.Highest = slices.Max(append(taken, 0))
 	archive = slices.DeleteFunc(archive, func(s backups.Segment) bool { return slices.Contains(p.Foreign, s.Timeline) })
 	// A restore may have abandoned the timeline of that time since.
 	for _, tl := range backups.LastTimelines(archive) {

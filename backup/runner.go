@@ -55,6 +55,8 @@ type runner struct {
 	tasks   sync.WaitGroup
 	wake    chan struct{} // wakes the archiver
 
+	earlier sight // the heartbeats that updateState compares with; only round uses it
+
 	lastCommit string  // at the last switch of the WAL segment; only the task WAL uses these
 	switchedAt wal.LSN // zero: no switch in this process
 }
@@ -111,7 +113,7 @@ func (r *runner) round(ctx context.Context) error {
 	}
 	now, status := time.Now(), r.status(ctx)
 	var claimed []backups.Task
-	state, err := r.reg.Backups.Update(ctx, func(s *backups.State) {
+	state, err := r.updateState(ctx, now, func(s *backups.State) {
 		s.Note(r.self, status, view, now)
 		claimed = nil
 		for _, t := range backups.Tasks() {
@@ -133,6 +135,22 @@ func (r *runner) round(ctx context.Context) error {
 		})
 	}
 	return nil
+}
+
+// updateState changes the shared state. Every SilentAfter, it first ends the heartbeats that a dead
+// node has left with a date in the future.
+func (r *runner) updateState(ctx context.Context, now time.Time, change func(*backups.State)) (backups.State, error) {
+	compares := now.Sub(r.earlier.at) >= backups.SilentAfter
+	state, err := r.reg.Backups.Update(ctx, func(s *backups.State) {
+		if compares {
+			s.EndSilent(r.earlier.state, now)
+		}
+		change(s)
+	})
+	if err == nil && compares {
+		r.earlier = sight{at: time.Now(), state: state} // not now: Consul may have answered late
+	}
+	return state, err
 }
 
 func (r *runner) status(ctx context.Context) backups.Node {

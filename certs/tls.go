@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -22,6 +23,7 @@ func (d Dir) ServerTLS() (*tls.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("server TLS: %w", err)
 	}
+	var last atomic.Pointer[chain] // finding the CA would be a quarter of each handshake's work
 	base := &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		ClientAuth: tls.VerifyClientCertIfGiven,
@@ -34,16 +36,15 @@ func (d Dir) ServerTLS() (*tls.Config, error) {
 			if err != nil {
 				return nil, err
 			}
-			leaf, err := x509.ParseCertificate(cert.Certificate[0])
+			if c := last.Load(); c != nil && c.own == cert && slices.Equal(c.cas, known) {
+				return &c.Certificate, nil
+			}
+			c, err := newChain(cert, known)
 			if err != nil {
 				return nil, err
 			}
-			chain := *cert
-			chain.Certificate = cert.Certificate[:1:1]
-			if ca := signerOf(leaf, known); ca != nil {
-				chain.Certificate = append(chain.Certificate, ca.Raw)
-			}
-			return &chain, nil
+			last.Store(c)
+			return &c.Certificate, nil
 		},
 	}
 	conf := base.Clone()
@@ -57,6 +58,26 @@ func (d Dir) ServerTLS() (*tls.Config, error) {
 		return now, nil
 	}
 	return conf, nil
+}
+
+// chain is this node's certificate followed by the CA that signed it, and what it was made of.
+type chain struct {
+	tls.Certificate
+	own *tls.Certificate
+	cas []*x509.Certificate
+}
+
+func newChain(own *tls.Certificate, cas []*x509.Certificate) (*chain, error) {
+	leaf, err := x509.ParseCertificate(own.Certificate[0])
+	if err != nil {
+		return nil, err
+	}
+	sent := *own
+	sent.Certificate = own.Certificate[:1:1]
+	if ca := signerOf(leaf, cas); ca != nil {
+		sent.Certificate = append(sent.Certificate, ca.Raw)
+	}
+	return &chain{sent, own, cas}, nil
 }
 
 // ClientTLS returns the configuration for connecting to the member serverName, a node name or an IP

@@ -255,6 +255,8 @@ func judgeFiles(now time.Time, staleAfter time.Duration, f cluster.FilesReport) 
 		return finding{bad, "the report of file-sync is dated in the future"}
 	case f.Problem != "":
 		return finding{bad, f.Problem}
+	case f.OldCopy != "":
+		return finding{bad, f.OldCopy}
 	case f.Unlinked != "":
 		return finding{bad, f.Unlinked}
 	case f.Complete == cluster.Unknown && f.Sending:

@@ -211,6 +211,7 @@ func TestJudgeFiles(t *testing.T) {
 		{"changed here", cluster.FilesReport{Complete: cluster.No}, finding{transient, "reverting changes that were made on this node"}},
 		{"unknown", cluster.FilesReport{}, finding{bad, "not compared with the active node: file-sync scans, or cannot reach it, or one of its folders does not work"}},
 		{"a lost folder", cluster.FilesReport{Complete: cluster.Yes, Problem: "folder notes: marker missing"}, finding{bad, "folder notes: marker missing"}},
+		{"old copy", cluster.FilesReport{Complete: cluster.Yes, Sending: true, OldCopy: "old"}, finding{bad, "old"}},
 		{"lost writes", cluster.FilesReport{Complete: cluster.Yes, Unlinked: "log is open"}, finding{bad, "log is open"}},
 		{"from the future", cluster.FilesReport{Complete: cluster.Yes, At: noon.Add(time.Minute)}, finding{bad, "the report of file-sync is dated in the future"}},
 	} {

@@ -176,11 +176,13 @@ func showDivergence(c *urfave.Context, m *member, args []string) error {
 }
 
 func printDivergence(w io.Writer, h heldExport) {
-	fmt.Fprintf(w, "divergence    %s, held by %s\n", h.ID, h.HeldBy)
-	fmt.Fprintf(w, "written by    %s in epoch %d, on timeline %d after %s\n", h.Node, h.Epoch, h.Timeline, h.Fork)
+	fmt.Fprintf(w, "divergence    %s, held by %s\n", printable(h.ID), h.HeldBy)
+	node := printable(h.Node)
+	fmt.Fprintf(w, "written by    %s in epoch %d, on timeline %d after %s\n", node, h.Epoch, h.Timeline, h.Fork)
 	fmt.Fprintf(w, "committed     %d transactions that changed data, from %s to %s\n", h.Transactions, clock(h.First), clock(h.Last))
 	if !h.Complete {
-		fmt.Fprintf(w, "NOT COMPLETE  %s; the whole data directory is in %s on %s\n", cluster.OneLine(strings.Join(h.Missing, "; ")), h.Physical, h.HeldBy)
+		fmt.Fprintf(w, "NOT COMPLETE  %s; the whole data directory is in %s on %s\n",
+			cluster.OneLine(strings.Join(h.Missing, "; ")), printable(h.Physical), h.HeldBy)
 	}
 	if len(h.Tables) > 0 {
 		var lines [][]string
@@ -210,7 +212,7 @@ func printDivergence(w io.Writer, h heldExport) {
 	if len(h.Schema) > 0 {
 		fmt.Fprintln(w)
 	}
-	printDivergedFiles(w, h.Node, h.Files)
+	printDivergedFiles(w, node, h.Files)
 }
 
 func printDivergedFiles(w io.Writer, node string, files []cluster.File) {

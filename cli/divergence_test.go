@@ -20,9 +20,12 @@ func TestShowListsRemovedFilesApart(t *testing.T) {
 }
 
 // The owner of a database chooses its name, and earlier builds put it into the summary as it is.
+// PostgreSQL's user can write the whole summary.
 func TestShowPrintsNoControlCharacters(t *testing.T) {
 	var text strings.Builder
-	printDivergence(&text, heldExport{Summary: divergence.Summary{Missing: []string{"database \x1b[2J\nforged has text"}}})
+	const forged = "\x1b[2J\nforged"
+	printDivergence(&text, heldExport{Summary: divergence.Summary{Missing: []string{"database " + forged + " has text"},
+		ID: forged, Node: forged, Physical: forged, Files: []cluster.File{{Path: "/a"}, {Path: "/b", Removed: true}}}})
 	if strings.Contains(text.String(), "\x1b") || strings.Contains(text.String(), "\nforged") {
 		t.Errorf("divergence show prints %q", &text)
 	}

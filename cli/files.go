@@ -62,22 +62,32 @@ type filesRow struct {
 	Lacks    *cluster.FilesLag `json:"lacks"` // null: not known
 	Problem  string            `json:"problem,omitempty"`
 	Unlinked string            `json:"unlinked,omitempty"`
+	OldCopy  string            `json:"old_copy,omitempty"`
 	Warnings []string          `json:"warnings,omitempty"`
 }
 
 // filesRowOf combines a node's own report with that of the active node, which also knows what an
 // offline node lacks. If the report hides why the check files fails, the row has the check's
 // output.
-func filesRowOf(n health.Node, active cluster.FilesReport) filesRow {
+func filesRowOf(n health.Node, active cluster.FilesReport, hasActive bool) filesRow {
 	own := n.Report.Files
+	if !hasActive && own.Complete == cluster.Yes { // it may have compared with a reverted node
+		own.Complete = cluster.Unknown
+	}
 	row := filesRow{Complete: own.Complete, Problem: own.Problem, Unlinked: own.Unlinked, Warnings: own.Warnings}
-	if output, fails := n.Failure(cluster.CheckFiles); fails && own.KeepsUp() && own.Unlinked == "" {
+	if output, fails := n.Failure(cluster.CheckFiles); fails && n.Report.Files.KeepsUp() && own.Unlinked+own.OldCopy == "" {
 		row.Problem = output
 	}
 	if lag := active.Peers[n.Name]; lag.Changes > own.Lacks.Changes {
 		row.Complete, row.Lacks = cluster.No, &lag
 	} else if own.Complete != cluster.Unknown {
 		row.Lacks = &own.Lacks
+	}
+	if own.OldCopy != "" {
+		row.Complete, row.OldCopy = cluster.No, own.OldCopy
+		if row.Lacks != nil && row.Lacks.Changes == 0 { // only another manager knows what is missing
+			row.Lacks = nil
+		}
 	}
 	return row
 }
@@ -86,7 +96,7 @@ func filesRowOf(n health.Node, active cluster.FilesReport) filesRow {
 func printFileNotes(w io.Writer, rows []nodeRow) {
 	var notes []string
 	for _, r := range rows {
-		for _, problem := range []string{r.Files.Problem, r.Files.Unlinked} {
+		for _, problem := range []string{r.Files.Problem, r.Files.OldCopy, r.Files.Unlinked} {
 			if problem != "" {
 				notes = append(notes, r.Name+": "+cluster.OneLine(problem))
 			}
@@ -236,8 +246,9 @@ func listConflicts(c *urfave.Context, m *member, _ []string) error {
 			return
 		}
 		printFiles(w, list)
-		fmt.Fprintf(w, "\nEach of these copies lost a conflict. On %s, compare it with the original, "+
-			"and save what you need. Then delete the copy.\n", on.Name)
+		fmt.Fprintf(w, "\nEach of these copies lost a conflict. On %s, compare it with the original: "+
+			"the copy may be the right one.\nThen move it over the original, or out of the folder. "+
+			"An application may fail on these names.\nSee \"Conflicts\" in docs/guides/files.md.\n", on.Name)
 	})
 }
 

@@ -75,7 +75,8 @@ func nodesCommand() *urfave.Command {
 				UsageText: "understudy cluster nodes update --options O NAME\n\nexample: understudy cluster nodes update --options priority=200 alpha"},
 			{Name: "remove", Usage: "remove a member permanently; an active node hands over first", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{
-					&urfave.BoolFlag{Name: "force", Usage: "remove the node even if no other node can take over, or has all commits"},
+					&urfave.BoolFlag{Name: "force",
+						Usage: "remove the node even if no other node can take over or has all commits, or if commits stop"},
 					&urfave.BoolFlag{Name: "rotate-keys", Usage: "then replace the CA and the gossip key, for a host that is lost or not trusted"},
 					skipFilesFlag(), timeoutFlag(120 * time.Second)},
 				Action:    onManager(removeNode, "NAME"),

@@ -64,9 +64,31 @@ func TestFilesRowSaysWhyTheCheckFails(t *testing.T) {
 		{cluster.FilesReport{Complete: cluster.No, Lacks: cluster.FilesLag{Changes: 1, AgeMs: 9000}}, "lacks 1 change", ""},
 	} {
 		n := health.Node{Report: cluster.Report{Files: tc.report}, Failing: map[string]string{"files": tc.output}}
-		if got := filesRowOf(n, cluster.FilesReport{}).Problem; got != tc.want {
+		if got := filesRowOf(n, cluster.FilesReport{}, true).Problem; got != tc.want {
 			t.Errorf("%s: got %q, want %q", tc.output, got, tc.want)
 		}
+	}
+}
+
+func TestNoNodeIsShownAsCompleteWithoutAnActiveNode(t *testing.T) {
+	n := health.Node{Report: cluster.Report{Files: cluster.FilesReport{Complete: cluster.Yes}}}
+	if row := filesRowOf(n, cluster.FilesReport{}, false); row.Complete != cluster.Unknown || row.Lacks != nil {
+		t.Errorf("without an active node: got %+v", row)
+	}
+	if row := filesRowOf(n, cluster.FilesReport{}, true); row.Complete != cluster.Yes || row.Lacks == nil {
+		t.Errorf("with an active node: got %+v", row)
+	}
+}
+
+func TestAnOldCopyIsNotShownAsComplete(t *testing.T) {
+	report := cluster.FilesReport{Complete: cluster.Yes, OldCopy: "old"}
+	n := health.Node{Report: cluster.Report{Files: report}, Failing: map[string]string{"files": "old"}}
+	row := nodeRow{Files: filesRowOf(n, report, true)}
+	row.Name = "a"
+	var notes strings.Builder
+	printFileNotes(&notes, []nodeRow{row})
+	if row.Files.Complete != cluster.No || row.Files.Lacks != nil || notes.String() != "\nFiles: a: old\n" {
+		t.Errorf("got %+v and %q", row.Files, notes.String())
 	}
 }
 

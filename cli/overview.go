@@ -100,7 +100,7 @@ func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) 
 		ofActive = reports[i]
 	}
 	for i := range names {
-		o.rows[i].Files = filesRowOf(o.snapshot.Nodes[i], ofActive.Files)
+		o.rows[i].Files = filesRowOf(o.snapshot.Nodes[i], ofActive.Files, o.snapshot.Active() != "")
 		o.rows[i].Config = configRowsOf(o.rows[i], reports[i].Config, ofActive.Config)
 	}
 	return o, nil

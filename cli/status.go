@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"fmt"
 	"io"
 	"time"
@@ -52,7 +51,7 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	view := o.view
 	s := clusterStatus{
 		ID: view.Info.ID, Created: view.Info.Created, Epoch: view.Elected.Epoch, Timeline: uint32(view.Leader.Timeline),
-		Elected: view.Elected.Node, Reason: cmp.Or(o.snapshot.Undecided(), view.Elected.Reason),
+		Elected: view.Elected.Node, Reason: o.snapshot.Reason(),
 		Paused: view.Info.Paused, Sync: view.Sync, Nodes: o.rows, CutOff: o.cutOff,
 		Safety: o.snapshot.Safety(),
 	}

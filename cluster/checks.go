@@ -23,6 +23,7 @@ const (
 )
 
 // knownChecks says how long a result of each check is valid, and which members have the check.
+// A TTL must be well above rpc_hold_timeout; registry/agent.go says why.
 var knownChecks = map[Check]struct {
 	ttl          time.Duration
 	managersOnly bool // otherwise runners have it too

@@ -35,6 +35,9 @@ type FilesReport struct {
 	// Unlinked says that a program has a file open for writing that file-sync has replaced or
 	// removed. Unlike Problem it affects no election, because the folders are complete.
 	Unlinked string `json:"unlinked,omitempty"`
+	// OldCopy says that a folder is an old copy that has not caught up with another manager yet, and
+	// what to do. It affects no election, so Complete may be Yes meanwhile.
+	OldCopy string `json:"old_copy,omitempty"`
 }
 
 // LagHint begins the output of the check files if it fails only because the node lags.

@@ -112,4 +112,6 @@ type SettingsReport struct {
 	AsyncCommits string `json:"async_commits,omitempty"`
 	// FalseStandby describes a replication client that confirms commits under a standby's name.
 	FalseStandby string `json:"false_standby,omitempty"`
+	// Compared has some settings that change what SQL means, and so should be equal on all managers.
+	Compared Options `json:"compared,omitempty"`
 }

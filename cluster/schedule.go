@@ -27,6 +27,10 @@ func ParseSchedule(text string) (Schedule, error) {
 	if err == nil && schedule.Next(time.Unix(0, 0)).IsZero() {
 		err = fmt.Errorf("no day has this date")
 	}
+	// Nodes of the former version could not read a schedule with the weekday 7.
+	if err != nil && strings.Contains(err.Error(), "above maximum (6)") {
+		err = fmt.Errorf("the weekdays are 0 to 6; write Sunday as 0, and 5-7 as 5,6,0")
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%q is not a schedule like \"30 2 * * *\" or \"@every 15m\": %w", text, err)
 	}

@@ -1,6 +1,7 @@
 package cluster_test
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -19,6 +20,14 @@ func TestParseSchedule(t *testing.T) {
 		}
 		if got != want {
 			t.Errorf("%q: got %q, want %q", text, got, want)
+		}
+	}
+}
+
+func TestWeekdaySevenGetsAdvice(t *testing.T) {
+	for text, want := range map[string]bool{"0 4 * * 7": true, "TZ=UTC 0 4 * * 5-7": true, "0 24 * * 0": false} {
+		if _, err := cluster.ParseSchedule(text); err == nil || strings.Contains(err.Error(), "Sunday") != want {
+			t.Errorf("%q: got %v", text, err)
 		}
 	}
 }

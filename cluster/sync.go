@@ -31,9 +31,17 @@ type SyncSet struct {
 	Floor wal.Position `json:"floor,omitzero"`
 
 	// Written is a position that Active has flushed on the timeline of Floor. It is recent while K
-	// is 0. In sync_mode async, max_lag_on_failover counts from it. Unlike Floor it may lie within a
-	// record, so Active itself may be behind it after a crash.
+	// is 0. In sync_mode async, max_lag_on_failover counts from it.
 	Written wal.LSN `json:"written,omitempty"`
+}
+
+// FloorOf returns the floor for one node. Active's includes Written, because Floor stands still
+// while K is 0. But a crash can move Active behind a position that may lie within a record.
+func (s SyncSet) FloorOf(node string) wal.Position {
+	if node == s.Active && s.Written.IsWithinPage() {
+		s.Floor.LSN = max(s.Floor.LSN, s.Written)
+	}
+	return s.Floor
 }
 
 // Quorum is what PostgreSQL waits for: K of Members must flush a commit before it is acknowledged.

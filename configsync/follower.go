@@ -37,6 +37,12 @@ type state struct {
 	Due     []string `json:"due,omitempty"`     // units that must load the files after that
 	// Replaces describes what the pending snapshot discards, if an operator would miss it.
 	Replaces string `json:"replaces,omitempty"`
+	// Mergeable says that Touched has every name that the revisions since the last complete install
+	// have changed. A difference under any other name is then this node's own, also after a crash.
+	Mergeable bool     `json:"mergeable,omitempty"`
+	Touched   []string `json:"touched,omitempty"`
+	// Forgotten is set only while there is no revision.
+	Forgotten forgotten `json:"forgotten,omitzero"`
 }
 
 // follower keeps one path equal to its revision.
@@ -64,6 +70,11 @@ func (p *follower) step(r Round) (string, error) {
 	if err := p.markLoaded(r.Loaded); err != nil {
 		return "", err
 	}
+	if !r.Following { // a standby takes whatever the active node has
+		r.Offers = slices.DeleteFunc(slices.Clone(r.Offers), func(o cluster.ConfigSnapshot) bool {
+			return !o.Revision.NewerThan(p.state.Forgotten.Revision)
+		})
+	}
 	have, err := p.tree.read()
 	if err != nil {
 		p.seenAt, p.activeIn = time.Time{}, 0
@@ -89,7 +100,7 @@ func (p *follower) step(r Round) (string, error) {
 	case cluster.ConfigRecord:
 		return p.record(have)
 	case cluster.ConfigInstall:
-		return p.install(have, r.Active)
+		return p.install(have, r.Active, maintained)
 	}
 	return "", nil
 }
@@ -138,6 +149,11 @@ func (p *follower) accept(offers []cluster.ConfigSnapshot, have files) error {
 		return fmt.Errorf("refused %s: %w", best.Revision, err)
 	}
 	s := state{ConfigSnapshot: best, Pending: true, Due: old.Due}
+	if s.Mergeable = old.Revision.ID != "" && (!old.Pending || old.Mergeable); s.Mergeable {
+		names := slices.Concat(old.Touched, differingNames(old.Files, best.Files))
+		slices.Sort(names)
+		s.Touched = slices.Compact(names)
+	}
 	switch {
 	case old.Pending && old.Replaces != localChange:
 		s.Replaces = old.Replaces
@@ -166,20 +182,30 @@ func (p *follower) record(have files) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("keep the previous version: %w", err)
 	}
-	s := state{Due: old.Due, ConfigSnapshot: cluster.ConfigSnapshot{
-		Path: p.Path, Files: have, Revision: old.Revision.Next(rand.Text(), p.node, p.activeIn, time.Now().UTC()),
-		Past: append(slices.Clone(old.Past[max(0, len(old.Past)-pastLength):]), old.Revision.ID),
-	}}
+	last, past, epoch := old.Revision, old.Past, p.activeIn
+	if last.ID == "" { // the files may have changed long ago, so they must lose to a missed revision
+		last, past, epoch = old.Forgotten.Revision, old.Forgotten.Past, 0
+	}
+	if digest(have) != old.Forgotten.Digest { // unchanged files get their forgotten revision back
+		past = append(slices.Clone(past[max(0, len(past)-pastLength):]), last.ID)
+		last = last.Next(rand.Text(), p.node, epoch, time.Now().UTC())
+	}
+	s := state{Due: old.Due}
+	s.ConfigSnapshot = cluster.ConfigSnapshot{Path: p.Path, Files: have, Revision: last, Past: past}
 	if err := p.save(s); err != nil {
 		return "", err
 	}
 	return fmt.Sprintf("%s recorded revision %d of %s%s", p.node, s.Revision.Number, p.Path, changes(old.Files, have, kept)), nil
 }
 
-// install replaces the files with the revision's.
-func (p *follower) install(have files, active bool) (string, error) {
-	s := p.state
-	if have.equal(s.Files) && len(s.Due) == 0 { // the files were equal from the start
+// install replaces the files with the revision's. In maintenance, it leaves those that the revision
+// has not changed.
+func (p *follower) install(have files, active, maintained bool) (string, error) {
+	s, want := p.state, files(p.state.Files)
+	if maintained && s.Mergeable && len(have) > 0 {
+		want = p.tree.merge(have, want, s.Touched)
+	}
+	if have.equal(want) && len(s.Due) == 0 { // the files were equal from the start
 		return "", p.save(state{ConfigSnapshot: s.ConfigSnapshot})
 	}
 	if !s.Pending {
@@ -195,7 +221,7 @@ func (p *follower) install(have files, active bool) (string, error) {
 	if s.Replaces == localChange && !active && len(p.reverts) >= maxReverts {
 		return "", errors.New("something keeps changing the files on this node; stop that, and restart understudy-config-helper")
 	}
-	kept, err := p.replaceFiles(have, s.Files)
+	kept, err := p.replaceFiles(have, want)
 	if err != nil {
 		return "", err
 	}
@@ -203,10 +229,12 @@ func (p *follower) install(have files, active bool) (string, error) {
 		p.reverts = append(p.reverts, time.Now())
 	}
 	event := fmt.Sprintf("%s installed %s of %s", p.node, s.Revision, p.Path)
-	if s.Replaces != "" {
+	if !want.equal(s.Files) {
+		event += "; its changes to other files stay, but it replaced what the revision changes"
+	} else if s.Replaces != "" {
 		event += " in place of " + s.Replaces
 	}
-	return event + changes(have, s.Files, kept), p.save(state{ConfigSnapshot: s.ConfigSnapshot, Due: s.Due})
+	return event + changes(have, want, kept), p.save(state{ConfigSnapshot: s.ConfigSnapshot, Due: s.Due})
 }
 
 // replaceFiles keeps a copy of have, and writes want. It returns the path of the copy.

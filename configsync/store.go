@@ -75,7 +75,8 @@ func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Dura
 }
 
 // ForgetUnlisted deletes the revisions of the paths that the Store does not have. If such a path
-// were listed again, its old revision would replace the files that are in use by then.
+// were listed again, its old revision would replace the files that are in use by then. Only a
+// note of the last revision stays; see forgotten.
 func (s *Store) ForgetUnlisted() error {
 	entries, err := os.ReadDir(s.dir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -85,7 +86,7 @@ func (s *Store) ForgetUnlisted() error {
 		file := filepath.Join(s.dir, e.Name())
 		listed := slices.ContainsFunc(s.paths, func(p *follower) bool { return p.file == file })
 		if !listed && filepath.Ext(file) == ".json" {
-			err = errors.Join(err, os.RemoveAll(historyDir(file)), os.Remove(file), flush(s.dir))
+			err = errors.Join(err, os.RemoveAll(historyDir(file)), forget(file), flush(s.dir))
 		}
 	}
 	if err != nil {

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -121,6 +122,63 @@ func TestAnOldCopyIsRepairedWithoutAHandOver(t *testing.T) {
 	}
 }
 
+func TestAnOldCopyIsReportedUntilItHasCaughtUp(t *testing.T) {
+	for _, end := range []string{"b returns", "b is removed", "the operator accepts it"} {
+		t.Run(end, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.write("x", "old")
+			a.copyFolder()
+			a.write("x", "new")
+			a.sendTo(b)
+			if text := a.report().OldCopy + b.report().OldCopy; text != "" {
+				t.Fatalf("a healthy pair reports %q", text)
+			}
+			b.stop()
+			a.stop()
+			a.mountCopy()
+			for range 2 {
+				a.stop()
+				a.run()
+				inSync(t, 1, a) // elections see no difference
+				time.Sleep(1200 * time.Millisecond)
+				if r := a.report(); !strings.Contains(r.OldCopy, "Stop the application") || r.Problem != "" {
+					t.Fatalf("a reports %+v", r)
+				}
+			}
+			folder, want := a.engine.folders[0], "old"
+			switch end {
+			case "b returns":
+				b.run()
+				want = "new"
+			case "b is removed":
+				st.change(func(v *cluster.View) { delete(v.Nodes, "b") })
+			default:
+				must(t, os.Remove(folder.oldCopyFile()))
+			}
+			eventually(t, "the report ends", func() bool { return a.report().OldCopy == "" && !folder.isOldCopy() })
+			if got := a.read("x"); got != want {
+				t.Errorf("a has %q, want %q", got, want)
+			}
+		})
+	}
+}
+
+func TestTheOnlyManagerReportsNoOldCopy(t *testing.T) {
+	st, s := running(t, "a")
+	a := s[0]
+	a.sendTo()
+	a.copyFolder()
+	a.write("x", "1")
+	a.sendTo()
+	a.stop()
+	a.mountCopy()
+	a.run()
+	st.recorded(t, "was replaced")
+	if text := a.report().OldCopy; text != "" {
+		t.Error(text)
+	}
+}
+
 func TestAFolderMovesToANewDisk(t *testing.T) {
 	_, a, b := pair(t)
 	a.write("x", "old")
@@ -134,6 +192,9 @@ func TestAFolderMovesToANewDisk(t *testing.T) {
 	a.run()
 	a.sendTo(b)
 	allHave(t, map[string]string{"x": "live", "not copied": "1"}, a, b)
+	if text := a.report().OldCopy; text != "" {
+		t.Error(text)
+	}
 }
 
 func TestAnInterruptedCopyTruncatesNothing(t *testing.T) {

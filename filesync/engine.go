@@ -16,6 +16,7 @@ import (
 // methods are safe for concurrent use.
 type Engine struct {
 	opts    Options
+	boot    boot
 	folders []*folder
 	network *network
 	role    *role
@@ -45,6 +46,7 @@ func Open(o Options) (*Engine, error) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{opts: o, stateDir: stateDir(o.StateDir), cancel: cancel, owners: newOwners(o.Ownership)}
+	e.boot = currentBoot(o)
 	e.role = openRole(e.stateDir, o.Logger)
 	e.opts.Term = rememberingLastTerm(o.Term, func(epoch cluster.Epoch) bool {
 		return e.role.get().epoch > epoch || e.network.knowsEpochAfter(epoch)

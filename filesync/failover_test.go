@@ -310,7 +310,8 @@ func TestAFileThatACrashDamagedReplacesNothing(t *testing.T) {
 			a.sendTo(b)
 			a.stop()
 			if term := st.term("a"); staleTerm {
-				a.opts.Term, a.opts.Booted = func() cluster.Term { return term }, time.Now()
+				a.boot()
+				a.opts.Term = func() cluster.Term { return term }
 			}
 			st.activate("b", 2)
 			must(t, os.WriteFile(a.path("x"), []byte("to"), 0o644))
@@ -332,7 +333,7 @@ func TestACrashedNodeThatStaysActiveKeepsBothContents(t *testing.T) {
 	a.write("x", "good")
 	a.sendTo(b)
 	a.stop()
-	a.opts.Booted = time.Now()
+	a.boot()
 	must(t, os.WriteFile(a.path("x"), []byte("to"), 0o644))
 	a.run()
 	has(t, "x", "to", b)

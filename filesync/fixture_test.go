@@ -214,6 +214,7 @@ func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 			Name: name, Listen: fmt.Sprintf("%s:%d", ip, port), CAs: ca.roots,
 			Certificate: func() (tls.Certificate, error) { return cert, nil },
 			StateDir:    filepath.Join(base, name, "state"),
+			BootFile:    filepath.Join(base, name, "boot-id"),
 			Folders:     []Folder{{ID: "data", Name: "/data", Path: filepath.Join(base, name, "data"), Ignore: []string{"*.ignored"}}},
 			LateWrites:  time.Millisecond, HandOverWait: -1, Ownership: os.Geteuid() == 0,
 			Term: func() cluster.Term { return st.term(name) }, Record: st.record,
@@ -253,6 +254,9 @@ func (s *testNode) run() {
 	})
 	s.t.Cleanup(s.stop)
 }
+
+// boot makes the next run the first after a boot. The clock does not show that boot.
+func (s *testNode) boot() { must(s.t, os.RemoveAll(s.opts.BootFile)) }
 
 func (s *testNode) reportFile() string { return filepath.Join(s.opts.StateDir, "files.json") }
 

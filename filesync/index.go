@@ -50,7 +50,7 @@ type record struct {
 }
 
 func openIndex(state stateDir, folderID string) (*index, error) {
-	file := state.path("index", folderID+".db")
+	file := state.indexFile(folderID)
 	dir, err := state.openDirOf(file)
 	if err != nil {
 		return nil, fmt.Errorf("open the index: %w", err)

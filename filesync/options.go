@@ -48,7 +48,11 @@ type Options struct {
 	// HandOverWait is how long an old copy stays unrepaired on the active node, so that the node
 	// hands over. check_ttl_multiplier stretches it. The default is 30 s, and below zero is none.
 	HandOverWait time.Duration
-	// Booted is when this machine started. The default is what the kernel says.
+	// BootFile is a path that every boot removes. The engine keeps an ID of the boot there, because
+	// the unit hides the kernel's, in /proc/sys.
+	BootFile string
+	// Booted is when this machine started. The default is what the kernel says. It counts only for
+	// a folder whose state has no boot ID.
 	Booted time.Time
 
 	Logger *slog.Logger
@@ -81,6 +85,9 @@ func (o Options) complete() (Options, error) {
 	if !filepath.IsAbs(o.StateDir) {
 		return o, fmt.Errorf("state directory %q is not absolute", o.StateDir)
 	}
+	if !filepath.IsAbs(o.BootFile) {
+		return o, fmt.Errorf("boot file %q is not absolute", o.BootFile)
+	}
 	seen := map[string]bool{}
 	for _, f := range o.Folders {
 		switch {
@@ -99,7 +106,7 @@ func (o Options) complete() (Options, error) {
 	o.HandOverWait = cmp.Or(o.HandOverWait, 30*time.Second)
 	o.DiskTimeout = cmp.Or(o.DiskTimeout, 30*time.Second)
 	if o.Booted.IsZero() {
-		var uptime unix.Timespec // the unit hides /proc/sys, and with it the boot ID
+		var uptime unix.Timespec
 		if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &uptime); err != nil {
 			return o, fmt.Errorf("read the uptime: %w", err)
 		}

@@ -69,12 +69,19 @@ func (s *session) pull(large bool) error {
 // round goes through all names that need a step, in batches.
 func (p *puller) round() (worked bool, err error) {
 	var todo []string
+	var shared bool
 	p.with(func(r *replica.Replica) {
+		shared = p.isShared(r)
 		if todo = p.largeTodo; !p.forLarge {
 			r.ExpireBacklogs(time.Now())
 			todo = r.Todo()
 		}
 	})
+	if shared {
+		if err := p.noteInnerOnce(); err != nil {
+			return false, err
+		}
+	}
 	earlier := p.retries
 	p.retries, p.skipped = map[string]retry{}, nil
 	for len(todo) > 0 && p.ctx.Err() == nil {

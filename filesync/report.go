@@ -95,6 +95,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	if err := e.unlinked.problem(false); err != nil {
 		r.Unlinked = err.Error()
 	}
+	r.OldCopy = e.oldCopyMessage(role)
 	conditions := append(folders.held, e.damageConditions()...)
 	for _, f := range e.folders {
 		conditions = append(conditions, f.strayConditions()...)
@@ -110,10 +111,15 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		r.Warnings = append(r.Warnings, c.message)
 	}
 	if r.Sending && folders.conflicts > 0 {
-		r.Warnings = append(r.Warnings, cluster.Plural(folders.conflicts, "file")+" changed on two nodes; see 'understudy files conflicts'")
+		r.Warnings = append(r.Warnings, cluster.Plural(folders.conflicts, "file")+" changed on two nodes; "+
+			"the conflict copies may disturb the application; see 'understudy files conflicts'")
 	}
 	if r.Problem != "" {
 		conditions = append(conditions, condition{"problem", "file sync fails on " + self + ": " + r.Problem, "file sync works again on " + self})
+	}
+	if r.OldCopy != "" {
+		conditions = append(conditions, condition{"old copy", "on " + self + ", " + r.OldCopy,
+			"no folder on " + self + " counts as an old copy any more"})
 	}
 	return r, conditions
 }

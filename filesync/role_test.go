@@ -34,7 +34,8 @@ func TestAFencedNodeThatTheLeaderKeyNamesDecidesNoConflict(t *testing.T) {
 
 			term.Store(cluster.Term{ID: "minority", Epoch: 1})
 			st.change(func(v *cluster.View) { v.Leader.Held = !staleTerm })
-			a.opts.Term, a.opts.Booted = func() cluster.Term { return cluster.Term{ID: "1", Epoch: 1, Serving: staleTerm} }, time.Now()
+			a.boot()
+			a.opts.Term = func() cluster.Term { return cluster.Term{ID: "1", Epoch: 1, Serving: staleTerm} }
 			a.run()
 			has(t, "y", "new", a)
 			time.Sleep(time.Second) // the election; a must do nothing in this time

@@ -47,7 +47,8 @@ type session struct {
 	// may have served since. Only the goroutine of firstScan and followTerms uses it.
 	termBeforeBoot string
 
-	generations generations
+	generations   generations
+	noteInnerOnce func() error
 
 	small, large queue    // names to scan
 	largeTodo    []string // names for the puller of large files; guarded by the folder's mu
@@ -62,6 +63,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	s := &session{folder: f, ctx: ctx}
+	s.noteInnerOnce = sync.OnceValue(s.noteInnerFolders)
 	group.Go(func() error {
 		if err := s.open(); err != nil {
 			return err
@@ -81,6 +83,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 		group.Go(s.rescanRegularly)
 		group.Go(s.followTop)
 		group.Go(s.followRemovals)
+		group.Go(s.followOldCopy)
 		group.Go(func() error { return s.every(time.Minute, s.prune) })
 		group.Go(func() error { return s.every(f.engine.opts.DiskTimeout/3, s.probeDisk) })
 		group.Go(func() error { return s.every(time.Second, func() error { s.updateStrays(nil, nil); return nil }) })
@@ -137,15 +140,20 @@ func (s *session) firstScan() error {
 		return err
 	}
 	state, term := s.terms.get(), s.engine.opts.Term()
-	s.termBeforeBoot = state.termBefore(s.engine.opts.Booted)
+	s.termBeforeBoot = state.termBefore(s.engine.boot)
 	down := downtime{
 		origin:  originOf(indexed, found, state.hasMarker(s.markerFile())),
-		crashed: state.mayHaveCrashed(term, s.engine.opts.Booted),
+		crashed: state.mayHaveCrashed(term, s.engine.boot),
 		end:     time.Now(),
 	}
 	if down.origin == lostIndex {
 		down.end = s.markerTime()
 		s.indexLost.Store(true)
+	}
+	if down.origin == oldCopy || state.Back {
+		if err := s.noteOldCopy(); err != nil {
+			return err
+		}
 	}
 	trusted := down.origin == sameFolder && found.ID != 0
 	if trusted {
@@ -169,7 +177,8 @@ func (s *session) firstScan() error {
 		if err := s.decide((*replica.Replica).RefuseRemovals); err != nil {
 			return err
 		}
-		s.engine.events.record(fmt.Sprintf("the folder %s on %s was replaced; it is repaired from the other nodes", s.Name, s.engine.opts.Name))
+		s.engine.events.record(fmt.Sprintf(
+			"the folder %s on %s was replaced; it will be repaired from the other nodes", s.Name, s.engine.opts.Name))
 	}
 	if !trusted {
 		if err := s.renewMarker(); err != nil {
@@ -177,6 +186,7 @@ func (s *session) firstScan() error {
 		}
 	}
 	state.Seen, state.Since, state.Back, state.Faulted = term.ID, time.Now().UnixNano(), false, false
+	state.Boot = s.engine.boot.id
 	state.setMarker(s.markerFile())
 	return s.terms.set(state)
 }

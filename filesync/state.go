@@ -16,6 +16,10 @@ func (s stateDir) parent() string { return filepath.Dir(filepath.Clean(string(s)
 
 func (s stateDir) path(dir, name string) string { return filepath.Join(string(s), dir, name) }
 
+func (s stateDir) termsFile(folderID string) string { return s.path("folders", folderID+".json") }
+
+func (s stateDir) indexFile(folderID string) string { return s.path("index", folderID+".db") }
+
 // openDirOf opens the directory of a file, and creates it if needed.
 func (s stateDir) openDirOf(file string) (*tree.Dir, error) {
 	return tree.OpenBelow(s.parent(), filepath.Dir(file), 0o700)

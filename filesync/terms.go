@@ -1,6 +1,8 @@
 package filesync
 
 import (
+	"cmp"
+	"crypto/rand"
 	"errors"
 	"io/fs"
 	"sync"
@@ -71,10 +73,14 @@ type termsState struct {
 	Born   int64  `json:"born"`   // when that marker was created, in Unix nanoseconds; zero: unknown
 	Since  int64  `json:"since"`  // when that watch began, in Unix nanoseconds
 
+	// Boot is the ID of the boot in which that watch began. Older versions store none.
+	Boot string `json:"boot,omitempty"`
 	// Back says that the folder is a former disk, whose first scan is not complete yet.
 	Back bool `json:"back,omitempty"`
 	// Faulted says that the folder's disk has failed or was missing since the last first scan.
 	Faulted bool `json:"faulted,omitempty"`
+	// Parent is the ID of a folder that has synced this one as a part of itself since that watch.
+	Parent string `json:"parent,omitempty"`
 }
 
 // hasMarker reports whether a marker is the one that was watched, and not a copy of it.
@@ -84,15 +90,43 @@ func (s termsState) hasMarker(m markerFile) bool {
 
 func (s *termsState) setMarker(m markerFile) { s.Marker, s.Born = m.inode, m.born }
 
+// boot describes the current boot of this machine.
+type boot struct {
+	id   string // empty if it cannot be stored
+	time time.Time
+}
+
+// currentBoot reads the ID of the boot. The first call after a boot creates it.
+func currentBoot(o Options) boot {
+	id, err := statefile.Read[string](o.BootFile)
+	if err != nil {
+		id = rand.Text()
+		if err := statefile.Write(o.BootFile, id); err != nil {
+			o.Logger.Warn("cannot store an ID of this boot; the clock must show the next boot", "error", err)
+			id = "" // or the next restart would count as a boot
+		}
+	}
+	return boot{id: id, time: o.Booted}
+}
+
+// isFromBefore reports whether the folder was last watched before a boot. The clock is the last
+// resort, because it may be behind after a boot.
+func (s termsState) isFromBefore(b boot) bool {
+	if s.Boot != "" {
+		return s.Boot != b.id
+	}
+	return s.Since < b.time.UnixNano()
+}
+
 // mayHaveCrashed reports whether changes that the index lacks may be the damage of a crash, or of
 // fsck. Right after a boot, the term may still say that the node serves.
-func (s termsState) mayHaveCrashed(term cluster.Term, booted time.Time) bool {
-	return !term.Serving || s.Faulted || s.Since < booted.UnixNano()
+func (s termsState) mayHaveCrashed(term cluster.Term, b boot) bool {
+	return !term.Serving || s.Faulted || s.isFromBefore(b)
 }
 
 // termBefore returns the last term that was seen, unless the folder was watched since the boot.
-func (s termsState) termBefore(booted time.Time) string {
-	if s.Since < booted.UnixNano() {
+func (s termsState) termBefore(b boot) string {
+	if s.isFromBefore(b) {
 		return s.Seen
 	}
 	return ""
@@ -101,15 +135,21 @@ func (s termsState) termBefore(booted time.Time) string {
 // openTerms reads the state of a folder. A folder that is new on this node gets its marker.
 func openTerms(f *folder) (*terms, error) {
 	dir := f.engine.stateDir
-	file := dir.path("folders", f.ID+".json")
+	file := dir.termsFile(f.ID)
 	state, err := statefile.Read[termsState](file)
-	if !errors.Is(err, fs.ErrNotExist) {
-		return &terms{dir: dir, file: file, state: state}, err
-	}
-	// A marker that has been in use stays: it shows that the state was lost.
-	if found, _ := f.readMarker(); found.Number == 0 {
-		if err := f.createMarker(0); err != nil {
+	switch {
+	case err == nil && state.Parent != "":
+		if state, err = f.startAfterParent(state); err != nil {
 			return nil, err
+		}
+	case !errors.Is(err, fs.ErrNotExist):
+		return &terms{dir: dir, file: file, state: state}, err
+	default:
+		// A marker that has been in use stays: it shows that the state was lost.
+		if found, _ := f.readMarker(); found.Number == 0 {
+			if err := f.createMarker(0); err != nil {
+				return nil, err
+			}
 		}
 	}
 	state.setMarker(f.markerFile())
@@ -212,5 +252,8 @@ func (s *session) followTerms() error {
 			return err
 		}
 	}
-	return s.ctx.Err()
+	// The next first scan must not take a promotion of the last second for one that nobody watched.
+	state := s.terms.get()
+	state.Seen = opts.Term().ID
+	return cmp.Or(s.terms.set(state), s.ctx.Err())
 }

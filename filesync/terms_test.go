@@ -52,7 +52,8 @@ func TestAFailoverDuringTheFirstScanCostsNoFile(t *testing.T) {
 			close(resume)
 			if c.reboot {
 				a.stop()
-				a.opts.Booted, a.opts.StartsCluster = time.Now(), false
+				a.boot()
+				a.opts.StartsCluster = false
 				a.run()
 			}
 			b.run()
@@ -186,7 +187,8 @@ func TestANodeThatHasBootedHasNoLateWrites(t *testing.T) {
 	a.stop()
 	a.write("upload", "1")
 	st.activate("b", 2)
-	a.opts.Booted, a.opts.LateWrites = time.Now(), time.Hour
+	a.boot()
+	a.opts.LateWrites = time.Hour
 	a.run()
 	a.sendTo(b)
 	eventually(t, "a closes its term", func() bool {
@@ -195,6 +197,53 @@ func TestANodeThatHasBootedHasNoLateWrites(t *testing.T) {
 	})
 	a.write("x", "written on a standby")
 	allHave(t, map[string]string{"x": "good", "upload": "1"}, a, b)
+}
+
+func TestOnlyAStateWithoutABootIDReliesOnTheClock(t *testing.T) {
+	booted := time.Unix(0, 100)
+	for _, c := range []struct {
+		state termsState
+		id    string
+		want  bool
+	}{
+		{termsState{Since: 99}, "new", true},
+		{termsState{Since: 101}, "new", false}, // an upgrade
+		{termsState{Since: 101}, "", false},    // a restart while /run is full
+		{termsState{Since: 101, Boot: "old"}, "", true},
+	} {
+		if got := c.state.isFromBefore(boot{id: c.id, time: booted}); got != c.want {
+			t.Errorf("%+v in boot %q: got %t", c.state, c.id, got)
+		}
+	}
+}
+
+// The clock was set forward, so the folder seems to have been watched before the boot.
+func TestARestartIsNoBoot(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("x", "old")
+	a.write("removed", "old")
+	a.sendTo(b)
+	a.stop()
+	a.opts.Booted = time.Now()
+	a.write("x", "new")
+	must(t, os.Remove(a.path("removed")))
+	a.run()
+	a.sendTo(b)
+	allHave(t, map[string]string{"x": "new"}, a, b)
+}
+
+func TestARestartRightAfterAPromotionIsNoCrash(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("x", "old")
+	a.write("removed", "old")
+	a.sendTo(b)
+	st.activate("b", 2)
+	b.stop()
+	b.write("x", "new")
+	must(t, os.Remove(b.path("removed")))
+	b.run()
+	b.sendTo(a)
+	allHave(t, map[string]string{"x": "new"}, a, b)
 }
 
 func TestLateWritesEndWithoutConsul(t *testing.T) {
@@ -223,13 +272,13 @@ func TestLateWritesCountUnlessABootHasEndedTheTerm(t *testing.T) {
 			a.run()
 		},
 		"a new term after the boot": func(st *store, a *testNode) {
-			a.opts.Booted = time.Now()
+			a.boot()
 			st.activate("a", 2)
 			st.activate("b", 3)
 			a.run()
 		},
 		"the same term after the boot": func(st *store, a *testNode) { // in a paused cluster
-			a.opts.Booted = time.Now()
+			a.boot()
 			a.run()
 			a.sendTo()
 			st.activate("b", 3)

@@ -16,6 +16,7 @@ func TestOptionsAreChecked(t *testing.T) {
 		"no port":         func(o *Options) { o.Listen = "127.0.0.1" },
 		"no CA":           func(o *Options) { o.CAs = nil },
 		"relative state":  func(o *Options) { o.StateDir = "state" },
+		"no boot file":    func(o *Options) { o.BootFile = "" },
 		"relative folder": func(o *Options) { o.Folders[0].Path = "data" },
 		"slash in id":     func(o *Options) { o.Folders[0].ID = "a/b" },
 		"same id twice":   func(o *Options) { o.Folders = append(o.Folders, o.Folders[0]) },

@@ -20,8 +20,8 @@ const maxRounds = 5
 
 // Wait returns when enough peers have, on their disks, everything that was written or removed on
 // this node before the call, except held removals. It follows data that moves meanwhile; see
-// maxRounds. If ctx ends first, the error says what is missing. If a folder on this node does not
-// work, it fails at once.
+// maxRounds. If ctx ends first, the error says what is missing, unless the wait is strict. If a
+// folder on this node does not work, it fails at once.
 func (e *Engine) Wait(ctx context.Context, w cluster.FilesWait) error {
 	if err := e.wait(ctx, w, e.folders); err != nil {
 		return err
@@ -112,10 +112,10 @@ func (e *Engine) waitForPeers(ctx context.Context, w cluster.FilesWait, folders 
 	switch {
 	case len(nodes) < w.Count:
 		return fmt.Errorf("cannot wait for %s: %s has %d", cluster.Plural(w.Count, "standby"), e.opts.Name, len(nodes))
-	case err != nil:
+	case err != nil && !w.Strict: // describeLag is costly, and strangers can start strict waits
 		return fmt.Errorf("%w: %s", err, e.describeLag(nodes))
 	}
-	return nil
+	return err
 }
 
 // isMerging reports whether this is the active node, and still fetches files from other managers.
@@ -192,7 +192,7 @@ func (b backlog) addFiles(folders []*folder) {
 		f.with(func(r *replica.Replica) {
 			for _, p := range r.Peers() {
 				if entries, known := b[p]; known {
-					b[p] = append(entries, slices.DeleteFunc(p.Unsent(), isRemoval)...)
+					b[p] = append(entries, slices.DeleteFunc(slices.Clone(p.Unsent()), isRemoval)...)
 				}
 			}
 		})

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -128,5 +129,22 @@ func TestWaitFollowsDataOutOfANewDirectory(t *testing.T) {
 				t.Errorf("after the wait b has %v", b.contents())
 			}
 		})
+	}
+}
+
+// Anybody may call /files/wait, and nobody reads this error. A description would walk through all
+// differences while it holds the folder's lock.
+func TestAnApplicationsWaitDoesNotDescribeTheLag(t *testing.T) {
+	_, a, b := pair(t)
+	defer a.stall(b)()
+	a.write("x", "new")
+	eventually(t, "a knows x", func() bool { return a.engine.folders[0].entry("x").State == replica.Present })
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for strict, want := range map[bool]bool{false: true, true: false} {
+		err := a.engine.waitForPeers(ended, cluster.FilesWait{Count: 1, Strict: strict}, a.engine.folders, backlog{})
+		if !errors.Is(err, context.Canceled) || strings.Contains(err.Error(), "b lacks") != want {
+			t.Errorf("strict %t: got %v", strict, err)
+		}
 	}
 }

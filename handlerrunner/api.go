@@ -68,7 +68,19 @@ func (h *Handler) Active() (cluster.Node, bool) {
 // Report describes this node, with its timeline history from postgres-helper. A standby that
 // streams also says whether it could take the lock.
 func (h *Handler) Report(ctx context.Context) cluster.Report {
-	r := h.ReportWithoutHistory()
+	r := h.Summary()
+	watch := h.view.status()
+	view := watch.View
+	r.Files, r.Config, r.ConsulOutdated = h.Files(), h.configStatus(), watch.Restored
+	if h.Address != nil {
+		r.Address = h.Address()
+	}
+	r.Undecided, r.ProgressIn = h.elector.whyUndecided(view), h.progress.epoch(view.Options(h.Node))
+	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.problemOutsideMaintenance(h.AlwaysUnits))
+	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationMismatch() != ""
+	services := h.Services()
+	r.Checks, r.Programs, r.Maintenance = services.Checks, services.Programs, view.Maintenance()
+	r.CheckTimes = services.CheckTimes
 	if r.State == cluster.Standby && r.Streaming {
 		r.LockProblem = h.lock.problem(ctx)
 	}
@@ -80,17 +92,17 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 	return r
 }
 
-// ReportWithoutHistory describes this node from memory.
-func (h *Handler) ReportWithoutHistory() cluster.Report {
-	watch, db, state := h.view.status(), h.db.cached(), h.state.get()
-	view := watch.View
+// Summary is the part of Report about this node's role, database and units. It is cheap, because it
+// reads only the memory of this process.
+func (h *Handler) Summary() cluster.Report {
+	view, db, state := h.View(), h.db.cached(), h.state.get()
 	_, epoch := h.lease.valid(time.Now())
 	r := cluster.Report{
-		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Files: h.Files(),
+		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Follows: h.db.followedEpoch(),
 		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Partition: state.Minority,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
 	}
-	r.Elected, r.ElectedAt, r.ConsulOutdated = view.Elected.Node, view.Elected.At, watch.Restored
+	r.Elected, r.ElectedAt = view.Elected.Node, view.Elected.At
 	if view.Info != nil {
 		r.Cluster = view.Info.ID
 	}
@@ -103,17 +115,6 @@ func (h *Handler) ReportWithoutHistory() cluster.Report {
 	if db.Running == cluster.Yes && (r.Open || db.Streaming) {
 		r.LagBytes = &db.Lag
 	}
-	if h.Address != nil {
-		r.Address = h.Address()
-	}
-	r.Config = h.configStatus()
-	r.Follows, r.Undecided = h.db.followedEpoch(), h.elector.whyUndecided(view)
-	r.ProgressIn = h.progress.epoch(view.Options(h.Node))
-	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.problemOutsideMaintenance(h.AlwaysUnits))
-	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationMismatch() != ""
-	services := h.Services()
-	r.Checks, r.Programs, r.Maintenance = services.Checks, services.Programs, view.Maintenance()
-	r.CheckTimes = services.CheckTimes
 	for _, u := range h.AlwaysUnits {
 		r.Services = append(r.Services, cluster.Unit{Name: u, Running: h.units.wasRunning(u)})
 	}

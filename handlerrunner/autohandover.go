@@ -74,7 +74,7 @@ func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, pre
 	a.Journal.Write(cluster.EventFailback, view.Elected.Epoch, why, nil)
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
-	if err := a.handOver.to(ctx, request{target: preferred, why: why}); err != nil {
+	if err := a.handOver.to(ctx, request{target: preferred, why: why, failback: true}); err != nil {
 		next = next.Failed()
 		a.Log.Warn("failback to the preferred primary failed", "node", preferred, "error", err, "next_try_after", next.Wait(delay))
 		return next

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -57,19 +58,21 @@ func TestServerOutsideItsUnit(t *testing.T) {
 		"a silent helper":           {seen: []cluster.Database{silent}, fenced: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			helper := &scriptedHelper{seen: c.seen, found: c.found}
-			d := &localDatabase{Options: &Options{Kind: cluster.Manager, Postgres: helper,
-				Units: &inactiveUnits{owns: c.owns}, Log: slog.New(slog.DiscardHandler)}}
-			for range 2 {
-				// The driver releases the lock if the server does not run.
-				db := d.observe(t.Context())
-				if outside := d.outsidePID.Load() != 0; outside != c.outside || outside && db.Running == cluster.No {
-					t.Errorf("outside: %t, want %t; running: %v", outside, c.outside, db.Running)
+			synctest.Test(t, func(t *testing.T) { // on a real clock, a slow fence also sends a signal
+				helper := &scriptedHelper{seen: c.seen, found: c.found}
+				d := &localDatabase{Options: &Options{Kind: cluster.Manager, Postgres: helper,
+					Units: &inactiveUnits{owns: c.owns}, Log: slog.New(slog.DiscardHandler)}}
+				for range 2 {
+					// The driver releases the lock if the server does not run.
+					db := d.observe(t.Context())
+					if outside := d.outsidePID.Load() != 0; outside != c.outside || outside && db.Running == cluster.No {
+						t.Errorf("outside: %t, want %t; running: %v", outside, c.outside, db.Running)
+					}
 				}
-			}
-			if err := d.fence(t.Context(), time.Second); (err == nil) != c.fenced || helper.stops != c.stops {
-				t.Errorf("the fence has called the helper %d times, and returned %v", helper.stops, err)
-			}
+				if err := d.fence(t.Context(), time.Second); (err == nil) != c.fenced || helper.stops != c.stops {
+					t.Errorf("the fence has called the helper %d times, and returned %v", helper.stops, err)
+				}
+			})
 		})
 	}
 }

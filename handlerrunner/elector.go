@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -46,6 +47,8 @@ type elector struct {
 	vacant    cluster.Epoch   // the epoch that it should have ended
 	vetoes    election.Vetoes // of the last election
 
+	servedAt atomic.Uint64 // the LeaderIndex at which electedStillServes was last true; 0 once it is false
+
 	lastCatchUpLimit time.Duration // zero unless that limit was too short; guarded by changing
 }
 
@@ -81,10 +84,36 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 	if view.Leader.Held || view.Elected.Epoch != vacant || view.CheckNotOlder(seen) != nil {
 		return nil // another node was faster; the watch will deliver the result
 	}
+	if view.SyncMode() == cluster.Async && e.electedStillServes(ctx, view) {
+		return fmt.Errorf("election: %s is still active, although it has lost the lock; "+
+			"if that lasts, repair its Consul agent, or shut that host down", view.Elected.Node)
+	}
 	return e.hold(ctx, election.Ballot{
 		View: view, Epoch: e.nextEpoch(view), Avoid: election.StalledWinners(view),
 		Urgent: time.Since(e.view.status().ChangedAt) > urgentAfter,
 	}, began)
+}
+
+// electedStillServes reports whether the elected node says that it is open. Without Consul it stays
+// open if its sync set is empty, or in a pause. It then misses a change to async, or the resume.
+// A dead node must not delay the failover, so only one that has just said so gets much time.
+func (e *elector) electedStillServes(ctx context.Context, view cluster.View) bool {
+	elected, member := view.Nodes[view.Elected.Node]
+	if !member || elected.Name == e.Node {
+		return false
+	}
+	limit := answerGrace
+	if at := e.servedAt.Swap(0); at != 0 && at == view.LeaderIndex {
+		limit = requestTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	r, err := e.Peers.Report(ctx, elected)
+	serves := err == nil && r.Open
+	if serves {
+		e.servedAt.Store(view.LeaderIndex)
+	}
+	return serves
 }
 
 // checkVacant fails if the elected node still serves. With an empty sync set it does so without the

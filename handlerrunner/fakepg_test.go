@@ -22,7 +22,7 @@ func (runnerPG) Observe(context.Context) (cluster.Database, error) {
 
 const (
 	systemID   = "7000000000000000001"
-	recordSize = 64 << 10 // bytes of WAL per commit
+	recordSize = 64<<10 + 8 // bytes of WAL per commit; most records end within a page
 	nobody     = "nobody"
 
 	unitPID, outsidePID = 1, 2 // of a postmaster in its unit, and outside it

@@ -209,6 +209,7 @@ func (h *Handler) step(ctx context.Context) {
 	o := h.observe(ctx)
 	h.hasObserved.Store(true)
 	h.events.record(ctx, o)
+	h.healer.cancelOutdatedClaim(o.View)
 	d := cluster.Decide(o)
 	if d.To != o.State {
 		h.task.cancel()
@@ -326,7 +327,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	case cluster.ServeMinority:
 		h.minority.startServing(ctx)
 	case cluster.Claim:
-		h.healer.start(ctx)
+		h.healer.start(ctx, o.View.Elected.Epoch)
 	case cluster.AllowReads:
 		return h.Postgres.AllowClients(short, true)
 	case cluster.DenyClients:

@@ -47,6 +47,7 @@ type request struct {
 	forced    bool   // this node is to be active, whatever it lacks
 	skipFiles bool   // do not wait until the successor has every file
 	manual    bool   // an operator's command has asked
+	failback  bool   // the target is the preferred primary, and nothing fails here
 
 	stoppedBy time.Time // ends the wait for the leader units and their files; zero unless the host shuts down
 	refused   error     // of the check before a shutdown, which has no time for another

@@ -41,6 +41,14 @@ func (h *handOver) check(ctx context.Context, r request) error {
 	if isChosen := r.manual && r.target != ""; view.Paused() && !isChosen {
 		return errors.New("the cluster is paused: choose the next active node with 'understudy cluster set-active', or run 'understudy cluster resume' first")
 	}
+	if r.failback && view.Maintenance() != nil {
+		return errors.New("the cluster is in maintenance: the failback waits until that ends")
+	}
+	if r.manual || r.failback { // a node that fails or shuts down cannot wait for a heal
+		if err := h.checkHealed(ctx, view, db); err != nil {
+			return err
+		}
+	}
 	if r.target != "" {
 		_, err := h.checkTarget(ctx, view, db, r.target)
 		return err
@@ -50,6 +58,37 @@ func (h *handOver) check(ctx context.Context, r request) error {
 		return nil // the host stops anyway, and has no time to ask again
 	}
 	return err
+}
+
+// checkHealed fails while a node has served a minority, and has not begun to rejoin. The election
+// could keep that node's database, and then has no winner if that node cannot be active. A silent
+// node passes, so that a dead one does not prevent hand-overs.
+func (h *handOver) checkHealed(ctx context.Context, view cluster.View, db cluster.Database) error {
+	ctx, cancel := context.WithTimeout(ctx, answerGrace)
+	defer cancel()
+	others := h.otherManagers(view)
+	unhealed := make([]error, len(others))
+	var asking sync.WaitGroup
+	for i, other := range others {
+		if slices.ContainsFunc(db.Standbys, func(s cluster.Downstream) bool { return s.Name == other }) {
+			continue
+		}
+		asking.Go(func() {
+			r, err := h.Peers.Report(ctx, view.Nodes[other])
+			if err != nil || r.Partition == nil || r.Partition.Active != other || r.State == cluster.Rejoining {
+				return
+			}
+			advice := "wait for the heal, or repair " + other
+			if view.Paused() {
+				advice = "run 'understudy cluster resume' first"
+			} else if r.NotReady != "" {
+				advice += ": " + r.NotReady
+			}
+			unhealed[i] = fmt.Errorf("%s has served a minority, and its database may have to be kept; %s", other, advice)
+		})
+	}
+	asking.Wait()
+	return errors.Join(unhealed...)
 }
 
 // checkAnyTarget returns nil if some standby can take over. It asks all at once, because a silent

@@ -28,16 +28,27 @@ type healer struct {
 	handOver    *handOver
 	task        *task
 	progress    *standbyProgress
+
+	claimedIn cluster.Epoch // of the last claim; only the driver uses it
 }
 
-// start runs a claim as the task.
-func (h *healer) start(ctx context.Context) {
+// start runs a claim to the active node of an epoch as the task.
+func (h *healer) start(ctx context.Context, epoch cluster.Epoch) {
+	h.claimedIn = epoch
 	h.task.startIfDue(ctx, cluster.Claim, h.sendClaim, func(err error) {
 		if err != nil {
 			h.Log.Warn("claim failed", "error", err)
 			h.task.backOff(time.Second)
 		}
 	})
+}
+
+// cancelOutdatedClaim ends a claim to a node that is no longer active. A dead host does not answer,
+// and the claim would keep this node from holding an election, or from asking the successor.
+func (h *healer) cancelOutdatedClaim(v cluster.View) {
+	if h.task.isRunning(cluster.Claim) && (!v.Leader.Held || v.Elected.Epoch != h.claimedIn) {
+		h.task.cancel()
+	}
 }
 
 // sendClaim asks the active node to keep this minority's database. If it agrees, this node is

@@ -128,7 +128,7 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 		return nil
 	},
 	"show-caught-up": func(w *world, h *host, _ []string) error {
-		caughtUp := connectivity.HasCaughtUp(h.handler.ReportWithoutHistory(), h.handler.View().Sync)
+		caughtUp := connectivity.HasCaughtUp(h.handler.Summary(), h.handler.View().Sync)
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.note(h.name, "has caught up: %v", caughtUp)

@@ -32,8 +32,7 @@ type mutant struct {
 
 var caught = regexp.MustCompile(`seed (\d+), \d+ nodes, is the (\d+)\. of this run: (.*)`)
 
-// Removing any one safety measure must break an invariant in the simulator.
-func TestMutants(t *testing.T) {
+func readMutants(t *testing.T) []mutant {
 	text, err := os.ReadFile("testdata/mutants.json")
 	if err != nil {
 		t.Fatal(err)
@@ -42,21 +41,28 @@ func TestMutants(t *testing.T) {
 	if err := json.Unmarshal(text, &mutants); err != nil {
 		t.Fatal(err)
 	}
-	seeds := *simMutants
-	if seeds == 0 {
-		seeds = 1500
+	return mutants
+}
+
+func TestEveryMutantMatchesTheSource(t *testing.T) {
+	for _, m := range readMutants(t) {
+		t.Run(m.Name, func(t *testing.T) { m.overlay(t) })
 	}
+}
+
+// Removing any one safety measure must break an invariant in the simulator.
+func TestMutants(t *testing.T) {
+	seeds := cmp.Or(*simMutants, 1500)
 	oneAtATime(t)
 	dir := simDir(t)
-	for _, m := range mutants {
+	for _, m := range readMutants(t) {
+		if *simMutants == 0 && !m.Quick {
+			continue
+		}
 		t.Run(m.Name, func(t *testing.T) {
-			overlay := m.overlay(t)
-			if *simMutants == 0 && !m.Quick {
-				return
-			}
 			began := time.Now()
 			nodes := cmp.Or(m.Nodes, 3)
-			out := runMutant(t, overlay, cmp.Or(m.First, 1), seeds, nodes)
+			out := runMutant(t, m.overlay(t), cmp.Or(m.First, 1), seeds, nodes)
 			found := caught.FindStringSubmatch(out)
 			if found == nil {
 				t.Fatalf("the mutant survives %d seeds:\n%s", seeds, out)

@@ -172,14 +172,14 @@ func (s *syncSet) step(ctx context.Context, o cluster.Observation, db cluster.Da
 // wait for nobody. It must not run during a change of the quorum: the new members need only the WAL
 // from before that change.
 func (s *syncSet) publishProgress(ctx context.Context, o cluster.Observation, db cluster.Database) error {
-	set := o.View.Sync
+	set, flushed := o.View.Sync, db.Position.LSN
 	switch replayed := set.ReplayedByK(db); {
 	case time.Since(s.raised) < floorEvery || o.Fresh != cluster.Yes:
 		return nil
 	case replayed > set.Floor.LSN:
 		set.Floor = wal.Position{Timeline: db.Position.Timeline, LSN: replayed}
-	case set.K == 0 && db.Position.LSN > set.Written:
-		set.Written = db.Position.LSN
+	case set.K == 0 && flushed > set.Written && (flushed.IsWithinPage() || o.View.SyncMode() == cluster.Async):
+		set.Written = flushed // the floor needs the end of a record, and async any recent position
 	default:
 		return nil
 	}

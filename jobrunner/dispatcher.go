@@ -32,9 +32,9 @@ type dispatcher struct {
 	queue *queue.Queue
 	nodes *nodes
 
-	next       sync.Map // the next time of a schedule, by name
-	failedAt   sync.Map // the time of the last event about a failure, by name
-	notStarted sync.Map // why a job's last try has not started, by ID
+	next     sync.Map // the next time of a schedule, by name
+	failedAt sync.Map // the time of the last event about a failure, by name
+	whyStuck sync.Map // why a job's last try has not started, or cannot be saved, by ID
 }
 
 // dispatch opens the queue, and works on it until ctx ends.
@@ -109,7 +109,7 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 // work runs the attempts of a job, until it has ended or must wait for a retry.
 func (d *dispatcher) work(ctx context.Context, job queue.Delivery) jobs.Step {
 	declared, _ := d.host.Config.Jobs.Find(job.Name) // only the queues of declared jobs deliver
-	defer d.notStarted.Delete(job.ID)
+	defer d.whyStuck.Delete(job.ID)
 	for ctx.Err() == nil {
 		record, err := d.queue.Record(ctx, job.ID)
 		switch step := jobs.Decide(declared.Policy(), record.Attempts, job.Canceled()); {
@@ -192,10 +192,10 @@ func (d *dispatcher) summaries(ctx context.Context) ([]cluster.JobSummary, error
 	return all, err
 }
 
-// stuck says why jobs cannot start, or returns "".
+// stuck says why jobs cannot start or end, or returns "".
 func (d *dispatcher) stuck(all []cluster.JobSummary) string {
 	var reasons []string // the summaries count such a job as running during each try
-	for _, why := range d.notStarted.Range {
+	for _, why := range d.whyStuck.Range {
 		reasons = append(reasons, why.(string))
 	}
 	if len(reasons) > 0 {

@@ -357,6 +357,54 @@ func TestTimeoutBeginsAfterTheCommit(t *testing.T) {
 	}
 }
 
+// endedExecutor has an attempt that has succeeded. It sends the output first, and then the result.
+type endedExecutor struct{}
+
+func (endedExecutor) Attempt(_ context.Context, o jobs.Order) (r jobs.Reply, err error) {
+	switch {
+	case o.Follow == nil:
+	case o.Follow.Offset == 0:
+		r.Output.Data = []byte("working\n")
+	default:
+		r.Result.Outcome = jobs.Success
+	}
+	r.Clock = time.Hour
+	return r, nil
+}
+
+// The database can hold up the output for longer than the job may run, as when a commit waits for a
+// standby. The node keeps the result meanwhile.
+func TestResultOutlastsABlockedSave(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.15.125", "true", false)
+	n.useExecutor(t, endedExecutor{})
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	d, declared := n.newTerm(ctx, t), n.host.Config.Jobs[0]
+	execute(t, n.db, "alter table understudy_jobs.outputs add constraint broken check (false)")
+	id, err := d.queue.Enqueue(ctx, jobs.Request{Name: "import"})
+	must(t, err)
+	const limit = 3 * time.Second // of the renewals, and of the lease
+	declared.Timeout = limit - giveUpAfter
+	d.lease.until.Store(new(time.Now().Add(limit)))
+	job := queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }}
+	ended := make(chan error, 1)
+	go func() { ended <- d.start(ctx, job, declared, queue.Record{}) }()
+
+	time.Sleep(limit + time.Second)
+	if got := d.stuck(nil); !strings.Contains(got, "cannot be saved") || !strings.Contains(got, "broken") {
+		t.Errorf("the problem is %q", got)
+	}
+	execute(t, n.db, "alter table understudy_jobs.outputs drop constraint broken")
+	must(t, <-ended)
+	if job, err := d.queue.Job(ctx, id); err != nil || len(job.Attempts) != 1 || job.Attempts[0].Outcome != jobs.Success {
+		t.Errorf("got %+v, %v", job, err)
+	}
+	if got := d.stuck(nil); got != "" {
+		t.Errorf("afterwards, the problem is %q", got)
+	}
+}
+
 // A database in SQL_ASCII stores any bytes. One job that is not UTF-8 would fail every fetch.
 func TestEnqueueRefusesInvalidUTF8(t *testing.T) {
 	t.Parallel()

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -39,6 +40,8 @@ type follower struct {
 	clock   reading   // zero until the node has answered
 	granted time.Time // the node kills the attempt by then
 	giveUp  time.Time // it gets no renewal after that
+
+	isSaving atomic.Bool // run waits for the database, and cannot fetch a result
 }
 
 // reading is a time of another node's clock. It was taken before received.
@@ -79,12 +82,12 @@ func (f *follower) run(ctx context.Context) error {
 		}
 		lostDatabase := f.isFormerActive() || f.failedOver && f.node.Name == f.self.Name
 		reply.Result.Outcome = jobs.Classify(reply.Result.Outcome, f.resumable, lostDatabase)
-		err = wait.Retry(ctx, renewEvery, func() error { return f.save(ctx, reply) })
+		err = f.save(ctx, reply)
 		if reply.Result.Outcome == jobs.NotStarted {
 			// The former version gives no reason.
 			return f.noteNotStarted(fmt.Errorf("%s has not started one: %s", f.node.Name, cmp.Or(reply.Result.Detail, "no reason given")))
 		}
-		f.notStarted.Delete(f.job.ID)
+		f.whyStuck.Delete(f.job.ID)
 		if err != nil || reply.Result.Outcome != "" || ctx.Err() != nil {
 			return err
 		}
@@ -98,15 +101,25 @@ func (f *follower) run(ctx context.Context) error {
 // noteNotStarted keeps for the report why the attempt has not started, and returns that reason.
 func (f *follower) noteNotStarted(why error) error {
 	f.nodes.avoid(f.node.Name, f.job.Name)
-	f.notStarted.Store(f.job.ID, waitReason(f.job.Name, why))
+	f.whyStuck.Store(f.job.ID, waitReason(f.job.Name, why))
 	return why
 }
 
+// save stores a reply. It tries until ctx ends, and keeps each error for the report.
 func (f *follower) save(ctx context.Context, r jobs.Reply) error {
 	if f.isUndone {
 		r = jobs.AfterRestore(r)
 	}
-	return f.queue.Save(ctx, f.job.ID, f.token, r)
+	f.isSaving.Store(true)
+	defer f.isSaving.Store(false)
+	return wait.Retry(ctx, renewEvery, func() error {
+		err := f.queue.Save(ctx, f.job.ID, f.token, r)
+		if err != nil {
+			why := fmt.Errorf("the state of job %d cannot be saved: %w", f.job.ID, err)
+			f.whyStuck.Store(f.job.ID, waitReason(f.job.Name, why))
+		}
+		return err
+	})
 }
 
 // keepAlive renews the attempt's lease. It returns errSilent when the node has not answered, and
@@ -119,11 +132,14 @@ func (f *follower) keepAlive(ctx context.Context) error {
 	if f.clock.received.IsZero() { // an adopted attempt has little time left
 		pause = 0
 	}
-	for wait.Sleep(ctx, pause) == nil {
+	for began := time.Now(); wait.Sleep(ctx, pause) == nil; began = time.Now() {
 		order := f.renewal()
 		try, cancel := context.WithTimeout(ctx, renewTimeout)
 		reply, err := f.send(try, order)
 		cancel()
+		if f.isSaving.Load() { // this time does not count, because the node may hold a result
+			f.giveUp = f.giveUp.Add(time.Since(began))
+		}
 		left := time.Until(f.granted.Add(killTime))
 		switch {
 		case err == nil && time.Now().Before(f.giveUp):

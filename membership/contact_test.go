@@ -16,6 +16,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership/discovery"
@@ -92,7 +93,8 @@ func playHost(t *testing.T, role []string) {
 		t.Fatal(err)
 	}
 	fmt.Println("ready")
-	t.Fatal((&http.Server{Handler: http.NotFoundHandler(), ErrorLog: log.New(io.Discard, "", 0)}).Serve(l))
+	handler := api.Handler(api.Backend{Caller: certs.Peer})
+	t.Fatal((&http.Server{Handler: handler, ErrorLog: log.New(io.Discard, "", 0)}).Serve(l))
 }
 
 // connectHosts gives each address a namespace on one bridge, and returns their names by address.

@@ -123,7 +123,8 @@ func (j *joining) check(ctx context.Context) error {
 	return err
 }
 
-// ownData describes what this host's database holds, or returns "" if it is empty.
+// ownData describes what this host's database holds, or returns "" if it is empty. It must not
+// start PostgreSQL's unit: a former member's copy would accept writes beside the cluster.
 func (j *joining) ownData(ctx context.Context) (string, error) {
 	pg, err := j.h.Postgres()
 	if err != nil {
@@ -131,31 +132,10 @@ func (j *joining) ownData(ctx context.Context) (string, error) {
 	}
 	defer pg.Close()
 	what, err := pg.Setup.InUse(ctx)
-	if !errors.Is(err, pgrepl.ErrNotRunning) {
-		return what, err
+	if err != nil {
+		return "", fmt.Errorf("%w. If this host was a member before, %s", err, SeeEmptyHost)
 	}
-	unit := j.h.Config.Postgres.Unit
-	if err := j.h.Units().Start(ctx, unit); err != nil {
-		return "", err
-	}
-	return inUseOnceStarted(ctx, unit, postgresStartTimeout, pg.Setup.InUse)
-}
-
-// postgresStartTimeout is how long check waits for the server of an empty host.
-const postgresStartTimeout = 30 * time.Second
-
-// inUseOnceStarted repeats inUse until the server answers. It gives up after timeout, because
-// systemd may restart a failing server forever.
-func inUseOnceStarted(ctx context.Context, unit string, timeout time.Duration, inUse func(context.Context) (string, error)) (what string, err error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf(
-		"PostgreSQL does not answer %s after its start; look for the cause in 'journalctl -u %s' and /var/log/postgresql. "+
-			"If this host was a member before, %s", timeout, unit, SeeEmptyHost))
-	defer cancel()
-	err = waitFor(ctx, func(ctx context.Context) (bool, string) {
-		what, err = inUse(ctx)
-		return err == nil, fmt.Sprint(err)
-	})
-	return what, err
+	return what, nil
 }
 
 // admission presents the token, and saves the certificate and keys from the reply.

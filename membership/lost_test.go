@@ -1,7 +1,6 @@
 package membership
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 	"net"
@@ -9,10 +8,8 @@ import (
 	"os/user"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/node"
@@ -109,12 +106,5 @@ func TestLostTeardown(t *testing.T) {
 		if err := begin(t.Context(), h, "join", Request{Address: "10.0.0.1"}); err != nil {
 			t.Errorf("manager %v: join: %v", manager, err)
 		}
-	}
-}
-
-func TestCheckGivesUpOnPostgres(t *testing.T) {
-	_, err := inUseOnceStarted(t.Context(), "db.service", 10*time.Millisecond, func(context.Context) (string, error) { return "", pgrepl.ErrNotRunning })
-	if err == nil || !strings.Contains(err.Error(), "journalctl -u db.service") || !strings.Contains(err.Error(), pgrepl.ErrNotRunning.Error()) {
-		t.Errorf("the error is %v", err)
 	}
 }

@@ -24,7 +24,7 @@ type Removal struct {
 	Registry *registry.Client
 	Peers    *api.Client
 	By       string // the node that runs the removal, for the tombstone
-	Force    bool   // remove a node even if no other can take over, or has all commits
+	Force    bool   // remove a node even if no other can take over or has all commits, or if commits stop
 
 	// Untrusted continues although the node's Consul agent runs, so that its host cannot delay the
 	// rotation of the keys.
@@ -64,6 +64,10 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	}
 	if r.Force {
 		steps = slices.DeleteFunc(steps, func(s step) bool { return strings.Contains(s.name, "quorum") })
+	}
+	if !r.Force && view.SyncMode() == cluster.Strict {
+		check := func(ctx context.Context) error { return checkStandbysWithout(ctx, view, name, r.Peers.Report) }
+		steps = slices.Insert(steps, 1, step{"check the standbys", check})
 	}
 	if r.WaitFiles == nil {
 		steps = slices.DeleteFunc(steps, func(s step) bool { return strings.HasSuffix(s.name, " files") })

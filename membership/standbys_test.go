@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 )
 
@@ -66,5 +67,37 @@ func TestAJoinThatStopsCommitsKeepsItsToken(t *testing.T) {
 	must(t, a.Registry.Store.AddNode(ctx, cluster.Node{Name: "d", Address: "10.0.1.4", Kind: cluster.Manager}))
 	if _, err := a.Admit(ctx, r); err != nil {
 		t.Errorf("a repeated join adds no manager, but is refused: %v", err)
+	}
+}
+
+func TestARemovalThatStopsCommitsNeedsForce(t *testing.T) {
+	r, n2, _ := servedRemoval(t, api.Backend{Node: reportingNode{}})
+	r.Registry = fakeConsul(t, map[string]func() any{
+		"/v1/agent/members":               func() any { return []any{} },
+		"/v1/operator/raft/configuration": func() any { return map[string]any{} },
+		"/v1/kv/":                         func() any { return []any{} },
+	})
+	n2.Kind = cluster.Manager // it answers, and does not stream
+	view := cluster.View{
+		Info: &cluster.Info{Options: cluster.Options{"sync_mode": "strict"}},
+		Nodes: map[string]cluster.Node{
+			"n2": n2, "x": {Name: "x", Kind: cluster.Manager}, "y": {Name: "y", Kind: cluster.Manager},
+		},
+		Elected: cluster.Assignment{Node: "x"}, Leader: cluster.Leader{Node: "x", Held: true, Ready: true},
+	}
+	for _, r.Force = range []bool{false, true} {
+		ctx, cancel := context.WithCancel(t.Context())
+		handedOver := false
+		err := r.Remove(ctx, view, "x", func(step string, _ bool, _ error) {
+			if step == "hand over" {
+				handedOver = true
+				cancel()
+			}
+		})
+		cancel()
+		refused := strings.Contains(fmt.Sprint(err), "would stop all commits")
+		if refused == r.Force || handedOver != r.Force {
+			t.Errorf("force: %t, handed over: %t, error: %v", r.Force, handedOver, err)
+		}
 	}
 }

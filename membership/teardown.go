@@ -304,7 +304,7 @@ func sweep(h *node.Host) error {
 	for _, old := range []string{
 		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(),
 		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"), l.ConfigRevisions(), l.ConfigHelper(),
-		l.Jobs(), l.JobRunnerSocket(), l.Vitals(), l.MonitorSocket(), l.BootWaitOver(),
+		l.Jobs(), l.JobRunnerSocket(), l.Vitals(), l.MonitorSocket(), l.BootWaitOver(), l.BootID(),
 		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), // the helper's socket is systemd's
 		l.Lease(), deadman.Switch(l.Lease()).Spare(), l.Fence(),
 	} {

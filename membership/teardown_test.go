@@ -41,8 +41,9 @@ func TestTeardownDeletesItsEmptyFolders(t *testing.T) {
 	for _, dir := range []string{l.Divergence(), filepath.Join(l.FileSync(), "versions"), l.ConfigVersions()} {
 		must(t, os.MkdirAll(filepath.Join(dir, "a/b"), 0o755))
 	}
+	touch(t, l.BootID())
 	must(t, sweep(h))
-	for _, dir := range []string{filepath.Join(l.Divergence(), "a"), l.FileSync(), l.ConfigVersions()} {
+	for _, dir := range []string{filepath.Join(l.Divergence(), "a"), l.FileSync(), l.ConfigVersions(), l.BootID()} {
 		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
 			t.Errorf("%s is left: %v", dir, err)
 		}

@@ -31,8 +31,8 @@ const (
 	lastRetry  = time.Minute
 )
 
-// A node that waits for its turn to send reads the ledger every turnPoll. After turnTimeout it
-// tries anyway, because the other node may never do so.
+// A node that waits for its turn to send reads the ledger every turnPoll. If one message stays
+// unsent for turnTimeout, the node tries anyway, because the other node may never do so.
 const (
 	turnPoll    = time.Second
 	turnTimeout = 90 * time.Second
@@ -186,7 +186,8 @@ func (n *notifier) deliver(ctx context.Context, o *outbox, c channel.Channel, wa
 // sendAll returns nil when nothing is left to send. It waits while another node has the turn, so
 // this node's problem with the channel lasts as long as a message is stuck.
 func (n *notifier) sendAll(ctx context.Context, o *outbox, c channel.Channel) error {
-	for sent, waitingSince := "", time.Now(); ctx.Err() == nil; {
+	sentOutOfTurn := false // then the rest of the backlog does not wait again
+	for sent, next, waitingSince := "", "", time.Now(); ctx.Err() == nil; {
 		if sent == "" && !o.isReachable(n.latest.Load()) {
 			_ = wait.Sleep(ctx, turnPoll)
 			waitingSince = time.Now()
@@ -204,16 +205,19 @@ func (n *notifier) sendAll(ctx context.Context, o *outbox, c channel.Channel) er
 		if !ok {
 			return nil
 		}
+		if incident.ID != next && !sentOutOfTurn {
+			next, waitingSince = incident.ID, time.Now()
+		}
 		in := n.latest.Load()
 		if !o.isReachable(in) || !o.hasTurn(l, in, c.Name) && time.Since(waitingSince) < turnTimeout {
-			sent = ""
+			sent, sentOutOfTurn = "", false
 			_ = wait.Sleep(ctx, turnPoll)
 			continue
 		}
 		if err := n.send(ctx, o, c, l.Message(incident, in.Snapshot, in.Changes)); err != nil {
 			return err
 		}
-		sent = incident.ID
+		sent, sentOutOfTurn = incident.ID, !o.hasTurn(l, in, c.Name)
 	}
 	return ctx.Err()
 }

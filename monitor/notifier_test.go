@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"slices"
+	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -20,11 +21,12 @@ import (
 
 var managers = []string{"a", "b", "c"}
 
-// trio is the notifiers of three managers, with one ledger and one mail server. a is active.
+// trio is the notifiers of three managers, with one ledger and one mail server. a starts as active.
 type trio struct {
 	notifiers map[string]*notifier
 	tracker   alert.Tracker
 	epoch     cluster.Epoch
+	active    string
 	stuck     string // its notifier gets no news
 
 	mu      sync.Mutex
@@ -35,7 +37,7 @@ type trio struct {
 
 // newTrio starts the notifiers. Only the nodes in withMail have that channel.
 func newTrio(t *testing.T, withMail ...string) *trio {
-	c := &trio{notifiers: map[string]*notifier{}, epoch: 1}
+	c := &trio{notifiers: map[string]*notifier{}, epoch: 1, active: "a"}
 	for _, name := range managers {
 		host := &node.Host{Log: slog.New(slog.DiscardHandler)}
 		host.Record.Node, host.Config.Alerts.Repeat = cluster.Node{Name: name, Kind: cluster.Manager}, time.Hour
@@ -81,14 +83,30 @@ func (c *trio) fail(nodes ...string) {
 	c.failing = nodes
 }
 
+// addBacklog adds mails to the ledger, and returns their names.
+func (c *trio) addBacklog(count int) (names []string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i := range count {
+		name := strconv.Itoa(i)
+		names = append(names, name)
+		c.ledger.Outbox = append(c.ledger.Outbox, alert.Incident{
+			ID: name, At: time.Now(), Closed: true, Pending: []string{"mail"},
+			Notices: []alert.Notice{{Name: name, Text: name}},
+		})
+	}
+	return names
+}
+
 func (c *trio) snapshot() health.Snapshot {
 	s := health.Snapshot{At: time.Now(), View: cluster.View{
 		Info: &cluster.Info{}, Nodes: map[string]cluster.Node{}, Sync: cluster.SyncSet{K: 1},
-		Leader: cluster.Leader{Node: "a", Epoch: c.epoch, Held: true, Ready: true},
+		Leader: cluster.Leader{Node: c.active, Epoch: c.epoch, Held: true, Ready: true},
 	}}
 	for _, name := range managers {
 		n := health.Node{Node: cluster.Node{Name: name, Kind: cluster.Manager}, Online: true, Report: cluster.Report{
-			State: cluster.Standby, Streaming: name != "a", Files: cluster.FilesReport{At: s.At, Complete: cluster.Yes},
+			State: cluster.Standby, Streaming: name != c.active,
+			Files:  cluster.FilesReport{At: s.At, Complete: cluster.Yes},
 			Vitals: cluster.Vitals{At: s.At, HasConsul: true, Channels: namesOf(c.notifiers[name].channels), ChannelProblem: c.notifiers[name].problem()},
 		}}
 		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node
@@ -163,5 +181,33 @@ func TestATurnThatIsNotTakenEnds(t *testing.T) {
 		c.fail()
 		c.run(10 * time.Minute)
 		c.expect(t, alert.Failover, alert.RaiseAlarm, alert.ClearAlarm)
+	})
+}
+
+// Only the mail that is under way during the hand-over is sent twice.
+func TestFormerSenderLeavesTheBacklogToTheNewOne(t *testing.T) {
+	for _, before := range []time.Duration{34 * time.Second, turnTimeout + 14*time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newTrio(t, managers...)
+			want := append(c.addBacklog(20), alert.Failover)
+			c.run(before)
+			c.active, c.epoch = "b", c.epoch+1
+			c.run(10 * time.Minute)
+			twice := int(before / (10 * time.Second))
+			c.expect(t, slices.Insert(want, twice, want[twice])...)
+		})
+	}
+}
+
+func TestABacklogWaitsOnlyOnceForATurnThatIsNotTaken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTrio(t, "a", "b")
+		c.stuck = "b"
+		c.fail("a")
+		want := c.addBacklog(5)
+		c.run(20 * time.Second)
+		c.fail()
+		c.run(turnTimeout + 44*time.Second)
+		c.expect(t, want...)
 	})
 }

@@ -268,17 +268,24 @@ func TestApplyKeepsDeferrableConstraints(t *testing.T) {
 	}
 }
 
-// The INCLUDE columns of a primary key do not identify a row.
-func TestApplyWithIncludedColumns(t *testing.T) {
+// The INCLUDE columns of a primary key do not identify a row. A composite value with NULL fields
+// does.
+func TestApplyFindsTheRow(t *testing.T) {
 	t.Parallel()
 	a, b, fork := newDiverged(t, "127.62.15.3",
 		"create table orders (id int, status text, primary key (id) include (status))",
-		"insert into orders values (1, 'new')")
+		"insert into orders values (1, 'new')",
+		"create type pair as (a int, b int); create table pairs (p pair, doc json, n int default 1)",
+		"insert into pairs values (row(1, null)), (row(null, null)), (null)")
 	a.sql(t, "update orders set status = 'paid'")
+	a.sql(t, "delete from pairs where p::text is distinct from '(,)'")
 	dir := t.TempDir()
 	r := b.apply(t, a.export(t, fork, dir), dir, true)
 	if got := b.query(t, "select status from orders"); got != "paid" {
 		t.Errorf("got the status %s with conflicts %v, want paid", got, conflictsOf(r))
+	}
+	if got := b.query(t, "select array(select p from pairs)::text"); got != `{"(,)"}` {
+		t.Errorf("got the pairs %s with conflicts %v, want only (,)", got, conflictsOf(r))
 	}
 }
 

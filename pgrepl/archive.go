@@ -21,7 +21,7 @@ const archiveTimeout = time.Minute
 // does not archive WAL that it received as a standby. Segments that fail to archive are copied to
 // DATADIR.unarchived for the operator.
 func (cp *Copier) archivePending(ctx context.Context, progress func(string)) error {
-	ready, err := filepath.Glob(filepath.Join(cp.cfg.DataDir, "pg_wal/archive_status/*.ready"))
+	ready, err := cp.cfg.readyFiles()
 	if err != nil || len(ready) == 0 {
 		return err
 	}
@@ -47,6 +47,11 @@ func (cp *Copier) archivePending(ctx context.Context, progress func(string)) err
 		}
 	}
 	return nil
+}
+
+// readyFiles lists the status files of the segments that wait for archive_command.
+func (c *Config) readyFiles() ([]string, error) {
+	return filepath.Glob(filepath.Join(c.DataDir, "pg_wal/archive_status/*.ready"))
 }
 
 func (cp *Copier) archive(ctx context.Context, archiveCommand, name string) error {

@@ -44,7 +44,7 @@ const archiveSlot = slotPrefix + "archive"
 func (b *Backups) KeepWAL(ctx context.Context, from wal.LSN) (err error) {
 	defer wrap(&err, "keep WAL for the archive")
 	const slot = `from pg_replication_slots where slot_name = '` + archiveSlot + `'`
-	return b.sessions.pool.with(ctx, func(c *pgx.Conn) error {
+	return b.sessions.with(ctx, func(c *pgx.Conn) error {
 		var batch pgx.Batch
 		batch.Queue(`select pg_drop_replication_slot(slot_name) ` + slot + ` and (wal_status = 'lost' or restart_lsn is null)`)
 		batch.Queue(`select pg_create_physical_replication_slot('` + archiveSlot + `', true) where not exists (select ` + slot + `)`)

@@ -123,7 +123,8 @@ func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src 
 	progress(fmt.Sprintf("copying up to %s from %s", megabytes(src.size), from))
 	argv := []string{cp.cfg.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + cp.cfg.conninfo(from, setting{"application_name", copyApp}),
 		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--label=" + copyApp,
-		"--checkpoint=fast", "--progress", "--no-password"}
+		"--checkpoint=fast", "--progress", "--no-password",
+		"--no-manifest"} // the source would build it in a temporary file, which temp_file_limit may forbid
 	_, err := cp.user.Run(ctx, command.Op{
 		Label: "copy the database", Argv: argv,
 		Env:  []string{"PGOPTIONS=-c statement_timeout=0 -c wal_sender_timeout=60s"},
@@ -237,6 +238,9 @@ func renameBoth(a, b string) error {
 // required limits, may start, and may be elected.
 func (cp *Copier) finishCopy(ctx context.Context, from Upstream) error {
 	if _, err := cp.settings.change(ctx, func(d *dynamic) { cp.cfg.setUpstream(d, from) }); err != nil && !errors.Is(err, ErrNotRunning) {
+		return err
+	}
+	if err := cp.data.ensureAutoConf(); err != nil {
 		return err
 	}
 	if err := cp.data.resetListenAddresses(); err != nil {

@@ -28,7 +28,7 @@ const scanStep wal.LSN = 16 << 20
 
 // CommitTimes returns the times of the first and the last commit after an LSN that changed data.
 // Rows, sequences and the schema count as data. The work of vacuum, analyze and understudy does
-// not.
+// not, nor does the drop of a temporary table.
 //
 // It searches from both ends, and skips the WAL between the two commits. It works on a primary and
 // on a standby. Without a server the error wraps ErrNotRunning.
@@ -133,7 +133,7 @@ func (s commitSearch) first(ctx context.Context, last divergence.Commit) (time.T
 	err := s.data.readWAL(ctx, s.segmentSize, s.stepBack(s.after, scanStep, s.from), s.end, scan.TZ(), func(text []byte) error {
 		scan.Commits = nil
 		err := scan.Feed(text)
-		if i := slices.IndexFunc(scan.Commits, divergence.Commit.ChangesData); i >= 0 {
+		if i := slices.IndexFunc(scan.Commits, divergence.Commit.CountsInHeal); i >= 0 {
 			if c := scan.Commits[i]; c.LSN < first.LSN {
 				first = c
 			}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -49,6 +50,7 @@ func TestCommitTimes(t *testing.T) {
 			t.Errorf("after %s: the last commit before the fork is at %s, the first after it at %s", s, got.Before, first)
 		}
 	}
+	checkTemporaryTables(t, a)
 	want, err := a.Divergence.CommitTimes(ctx, fork.LSN)
 	must(t, err)
 	a.Kill(t)
@@ -58,6 +60,43 @@ func TestCommitTimes(t *testing.T) {
 	a.boot(t)
 	if got, err := a.Divergence.CommitTimes(ctx, fork.LSN); err != nil || got != want {
 		t.Errorf("as a standby: %+v, not %+v; %v", got, want, err)
+	}
+}
+
+// PostgreSQL drops a temporary table without a client: when its session ends, or by autovacuum
+// after a promotion. That is no write.
+func checkTemporaryTables(t *testing.T, n *node) {
+	ctx := ctxOf(t)
+	session, err := pgx.Connect(ctx, n.DSN())
+	must(t, err)
+	defer session.Close(ctx)
+	const temporary = `set role pg_monitor;
+		create temp table parent (id serial primary key, note text default 'x' check (note <> ''));
+		create temp table child (id int references parent); insert into parent default values; analyze parent; reset role`
+	for _, c := range []struct {
+		before, sql string
+		counts      bool
+	}{
+		{temporary, "discard temp", false}, // as at the end of a session
+		{temporary, "drop table parent cascade", false},
+		{"discard temp", "create temp table brief (x int) on commit drop", false},
+		{temporary, "discard temp; alter table later rename x to y", true},
+		{temporary, "discard temp; insert into later values (1)", true},
+		{temporary, "discard temp; drop table later", true},
+		{"create unlogged table later (x int)", "drop table later", true},
+		{"create view later as select 1", "drop view later", true},
+		{"select lo_create(7)", "select lo_unlink(7)", true},
+	} {
+		_, err := session.Exec(ctx, c.before)
+		must(t, err)
+		after, err := wal.ParseLSN(n.query(t, "select pg_current_wal_insert_lsn()::text"))
+		must(t, err)
+		_, err = session.Exec(ctx, c.sql)
+		must(t, err)
+		n.sql(t, "select pg_logical_emit_message(true, 'flush', '')") // a temporary table's commit does not
+		if got, err := n.Divergence.CommitTimes(ctx, after); err != nil || got.Last.IsZero() == c.counts {
+			t.Errorf("after %s: %+v, %v; want a write: %t", c.sql, got, err, c.counts)
+		}
 	}
 }
 

@@ -97,9 +97,9 @@ func checkParameters(p map[string]string) error {
 		if strings.ContainsAny(p[name], "\n\r\x00") {
 			return fmt.Errorf("parameter %s: the value has a line break", name)
 		}
-	}
-	if v, ok := p["synchronous_commit"]; ok && v != "on" && v != "remote_apply" {
-		return fmt.Errorf("parameter synchronous_commit: %q loses acknowledged commits; use on or remote_apply", v)
+		if v := p[name]; strings.EqualFold(name, "synchronous_commit") && v != "on" && v != "remote_apply" {
+			return fmt.Errorf("parameter %s: %q loses acknowledged commits; use on or remote_apply", name, v)
+		}
 	}
 	return nil
 }

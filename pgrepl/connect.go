@@ -23,6 +23,8 @@ type sessions struct {
 	pool  pool // admin connections over the socket
 	check pool // the same, for Monitor.Query alone
 	ident pool // replication connections, for IDENTIFY_SYSTEM
+
+	spareLogin chan struct{} // holds a value while a login of connectSpare is under way
 }
 
 // ownApp is the application_name of our sessions. It is not a valid node name, so our own
@@ -47,6 +49,45 @@ func (s *sessions) connectReplication(ctx context.Context) (*pgx.Conn, error) {
 	return s.dial(ctx, s.cfg.SocketDir, "postgres", map[string]string{"replication": "database"})
 }
 
+// connectSpare opens an admin session as a replication connection, which max_connections does not
+// count. It has only the simple protocol, for which pgx needs UTF8. Close it after use: standbys
+// need max_wal_senders, and a walsender still answers after a shutdown has begun.
+//
+// A login that waits for a lock on a catalog keeps its walsender, even if the client has left. So
+// only one runs at a time, and it outlasts its caller.
+func (s *sessions) connectSpare(ctx context.Context) (*pgx.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	type login struct {
+		c   *pgx.Conn
+		err error
+	}
+	done := make(chan login)
+	select {
+	case s.spareLogin <- struct{}{}:
+	case <-ctx.Done():
+		return nil, classify(ctx.Err())
+	}
+	go func() {
+		c, err := s.dialWithin(context.WithoutCancel(ctx), 0, s.cfg.SocketDir, "postgres",
+			map[string]string{"replication": "database", "synchronous_commit": "local", "client_encoding": "UTF8"})
+		<-s.spareLogin
+		select {
+		case done <- login{c, err}:
+		case <-ctx.Done():
+			if err == nil {
+				discard(c)
+			}
+		}
+	}()
+	select {
+	case l := <-done:
+		return l.c, l.err
+	case <-ctx.Done():
+		return nil, classify(ctx.Err())
+	}
+}
+
 // databaseAdvice explains, by SQLSTATE, that somebody has dropped, renamed or closed the database
 // that our sessions use.
 var databaseAdvice = map[string]string{
@@ -56,13 +97,19 @@ var databaseAdvice = map[string]string{
 
 // dial opens a session as AdminRole. params add to the pinned settings, or replace them.
 func (s *sessions) dial(ctx context.Context, dir, database string, params map[string]string) (*pgx.Conn, error) {
+	return s.dialWithin(ctx, connectTimeout, dir, database, params)
+}
+
+// dialWithin is dial with another timeout. Zero means none.
+func (s *sessions) dialWithin(ctx context.Context, timeout time.Duration, dir, database string,
+	params map[string]string) (*pgx.Conn, error) {
 	conf, err := pgx.ParseConfig("sslmode=disable")
 	if err != nil {
 		return nil, fmt.Errorf("connect to postgresql: %w", err)
 	}
 	conf.Host, conf.Port, conf.User, conf.Database = dir, uint16(s.cfg.Port), AdminRole, database
 	conf.Password, conf.TLSConfig, conf.Fallbacks = "", nil, nil
-	conf.ConnectTimeout = connectTimeout
+	conf.ConnectTimeout = timeout
 	conf.RuntimeParams = pinned.Parameters(params)
 	conf.RuntimeParams["application_name"] = ownApp
 	conf.DefaultQueryExecMode = pgx.QueryExecModeExec
@@ -121,9 +168,22 @@ func stateOf(err error) State {
 	return StateUnknown
 }
 
+// with runs f on an admin session: a pooled one, or a spare one if clients use all connections.
+func (s *sessions) with(ctx context.Context, f func(*pgx.Conn) error) error {
+	if err := s.pool.with(ctx, f); !isFull(err) {
+		return err
+	}
+	c, err := s.connectSpare(ctx)
+	if err != nil {
+		return fmt.Errorf("max_connections is used up, and a replication connection failed too: %w", err)
+	}
+	defer discard(c)
+	return f(c)
+}
+
 // sql runs a statement on an admin session.
 func (s *sessions) sql(ctx context.Context, statement string, args ...any) error {
-	return s.pool.with(ctx, func(c *pgx.Conn) error {
+	return s.with(ctx, func(c *pgx.Conn) error {
 		_, err := c.Exec(ctx, statement, args...)
 		return err
 	})
@@ -131,7 +191,10 @@ func (s *sessions) sql(ctx context.Context, statement string, args ...any) error
 
 // row reads one row on an admin session. If a standby cancels the query to replay, it asks again.
 func (s *sessions) row(ctx context.Context, query string, args []any, into ...any) error {
-	return s.pool.with(ctx, func(c *pgx.Conn) error {
+	return s.with(ctx, func(c *pgx.Conn) error {
+		if len(args) > 0 && args[0] == pgx.QueryExecModeCacheStatement && c.Config().RuntimeParams["replication"] != "" {
+			args = args[1:] // a spare session cannot prepare a statement
+		}
 		for {
 			if err := c.QueryRow(ctx, query, args...).Scan(into...); !hasState(err, conflictWithRecovery) {
 				return err
@@ -167,7 +230,7 @@ func (s *sessions) identify(ctx context.Context) (p wal.Position, err error) {
 
 // execInTx runs statements in one transaction.
 func (s *sessions) execInTx(ctx context.Context, statements ...string) error {
-	return s.pool.with(ctx, func(c *pgx.Conn) error {
+	return s.with(ctx, func(c *pgx.Conn) error {
 		return pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
 			for _, sql := range statements {
 				if _, err := tx.Exec(ctx, sql); err != nil {

@@ -3,7 +3,11 @@ package pgrepl_test
 import (
 	"context"
 	"errors"
+	"os"
+	"strconv"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -28,12 +32,28 @@ func (n *node) useAllConnections(t *testing.T) (open []*pgx.Conn) {
 	}
 }
 
+// loseAllConnections ends understudy's sessions, and lets clients take all connections. open holds
+// the clients so far, and must not be empty.
+func (n *node) loseAllConnections(t *testing.T, open []*pgx.Conn) []*pgx.Conn {
+	t.Helper()
+	const ours = "from pg_stat_activity where usename = '" + pgrepl.AdminRole + "'"
+	waitFor(t, "our sessions have ended", func() bool {
+		var left int
+		must(t, open[0].QueryRow(ctxOf(t), "select count(pg_terminate_backend(pid)) "+ours).Scan(&left))
+		return left == 0
+	})
+	return append(open, n.useAllConnections(t)...)
+}
+
 // Clients use all connections, first of a standby and then of the primary that it becomes.
 func TestFailoverWithoutFreeConnections(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.9.71", "127.10.9.72")
-	clients := b.useAllConnections(t)
+	clients := b.loseAllConnections(t, b.useAllConnections(t))
+	if o := b.Monitor.Observe(ctx); !o.Streaming() {
+		t.Errorf("the standby does not stream: %s", o.Problem)
+	}
 	_, err := b.Replication.Detach(ctx)
 	must(t, err)
 	for _, c := range clients {
@@ -46,20 +66,61 @@ func TestFailoverWithoutFreeConnections(t *testing.T) {
 	must(t, err)
 	must(t, b.Access.AllowClients(ctx, true))
 
-	b.useAllConnections(t)
+	clients = b.useAllConnections(t)
 	if err := a.Copier.Rewind(ctx, b.upstream(), nil); !errors.Is(err, pgrepl.ErrNoSource) || !a.Data.Complete() {
 		t.Errorf("rewind: %v; complete: %v", err, a.Data.Complete())
 	}
 	must(t, a.Copier.Clone(ctx, b.upstream(), nil))
 	a.boot(t)
 	a.waitStreaming(t)
+
+	b.loseAllConnections(t, clients)
+	must(t, b.Replication.EnsureSlots(ctx, "1", []string{"node-a", "node-c"}))
+	must(t, b.Backups.KeepWAL(ctx, 0))
+	for _, q := range []cluster.Quorum{{Members: []string{"node-a"}, K: 1}, {}} {
+		must(t, b.Replication.SetQuorum(ctx, q))
+		if o := b.Monitor.Observe(ctx); o.Quorum == nil || o.Quorum.K != q.K || len(o.Replicas) != 1 {
+			t.Errorf("after SetQuorum(%s): %+v", q, o)
+		}
+	}
 }
 
-// After a restart of check-runner, understudy's other sessions can take the last connections.
+// After a restart of check-runner, understudy's other sessions or clients can take the last
+// connections.
 func TestFullServerPassesTheCheck(t *testing.T) {
 	t.Parallel()
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	a.Monitor.Observe(ctxOf(t)) // leaves a session in the pool
-	a.useAllConnections(t)
+	clients := a.useAllConnections(t)
+	must(t, a.Monitor.Query(ctxOf(t)))
+
+	client := a.loseAllConnections(t, clients)[0]
+	must(t, a.Monitor.Query(ctxOf(t)))
+	walsenders := func() (n int) {
+		pid := strconv.Itoa(a.Data.ServerPID())
+		children, err := os.ReadFile("/proc/" + pid + "/task/" + pid + "/children")
+		must(t, err)
+		for child := range strings.FieldsSeq(string(children)) {
+			if title, _ := os.ReadFile("/proc/" + child + "/cmdline"); strings.Contains(string(title), "walsender") {
+				n++
+			}
+		}
+		return n
+	}
+	waitFor(t, "no walsender remains", func() bool { return walsenders() == 0 })
+
+	// Logins that wait for a lock must leave max_wal_senders to the standbys.
+	_, err := client.Exec(ctxOf(t), "begin; lock pg_class")
+	must(t, err)
+	for range 5 {
+		ctx, cancel := context.WithTimeout(ctxOf(t), 100*time.Millisecond)
+		a.Monitor.Observe(ctx)
+		cancel()
+	}
+	if n := walsenders(); n > 1 {
+		t.Errorf("%d walsenders wait for the lock", n)
+	}
+	_, err = client.Exec(ctxOf(t), "rollback")
+	must(t, err)
 	must(t, a.Monitor.Query(ctxOf(t)))
 }

@@ -96,7 +96,13 @@ func TestFirstCloneKeepsTheOldData(t *testing.T) {
 	b := newNode(t, ca, "node-b", "127.10.2.12", pgtest.Fresh)
 	before, err := b.Data.ControlData(ctx)
 	must(t, err)
+	_, err = a.Settings.ApplyShared(ctx, cluster.Options{"temp_file_limit": "0"}) // a clone needs no temporary file
+	must(t, err)
+	must(t, os.Remove(filepath.Join(a.Instance.DataDir, "postgresql.auto.conf"))) // as after a restore
 	must(t, b.Copier.Clone(ctx, a.upstream(), nil))
+	if len(glob(t, b, "/postgresql.auto.conf")) != 1 {
+		t.Error("the clone has no postgresql.auto.conf, so its server logs that all the time")
+	}
 	old := glob(t, b, ".old-*")
 	if len(old) != 1 {
 		t.Fatalf("unexpected number of old directories: %v", old)
@@ -281,6 +287,8 @@ func TestRewindOfDivergedPrimary(t *testing.T) {
 	must(t, b.Access.AllowClients(ctx, true))
 	b.sql(t, "insert into notes values (1001)")
 	b.sql(t, "alter role understudy_replica set statement_timeout = '1ms'") // the role's settings must not affect a rewind
+	b.sql(t, "alter role understudy_replica set work_mem = '64kB'")
+	b.sql(t, "alter role understudy_replica set temp_file_limit = 0")
 	b.sql(t, "revoke connect on database postgres from public")
 	b.sql(t, "alter system set listen_addresses = '127.10.2.12'")
 	a.Kill(t)
@@ -303,9 +311,10 @@ func TestRewindArchivesFirst(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		address, archive string
+		exports          bool
 	}{
-		"the archive takes it":  {"127.10.9.1", "cp %p ARCHIVE/%f && echo 100%% >&2"},
-		"the archive is broken": {"127.10.9.2", "false"},
+		"the archive takes it":  {"127.10.9.1", "cp %p ARCHIVE/%f && echo 100%% >&2", true},
+		"the archive is broken": {"127.10.9.2", "false", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -338,6 +347,14 @@ func TestRewindArchivesFirst(t *testing.T) {
 			finished, err := os.ReadFile(filepath.Join(a.Instance.DataDir, "pg_wal", segment))
 			must(t, err)
 			must(t, os.WriteFile(broken, []byte("archive_mode = on\narchive_command = '"+strings.ReplaceAll(c.archive, "ARCHIVE", archive)+"'\n"), 0o644))
+			if c.exports { // the checkpoints of the export's server must not remove the segment
+				must(t, os.RemoveAll(filepath.Join(a.Instance.DataDir, "pg_replslot", "understudy_1_node_b")))
+				last := filepath.Join(filepath.Dir(broken), "zz.conf")
+				must(t, os.WriteFile(last, []byte("wal_keep_size = 0\n"), 0o644))
+				stop, err := pgrepl.StartPrivate(ctx, a.Server)
+				must(t, err)
+				must(t, stop())
+			}
 			must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
 			where := archive
 			if c.archive == "false" {

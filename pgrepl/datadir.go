@@ -196,6 +196,15 @@ func (d *DataDir) checkOverridden() error {
 
 func (d *DataDir) autoConf() string { return filepath.Join(d.cfg.DataDir, "postgresql.auto.conf") }
 
+// ensureAutoConf creates an empty postgresql.auto.conf if a restore has left none. The server logs
+// a missing one at each query of pg_file_settings.
+func (d *DataDir) ensureAutoConf() error {
+	if _, err := d.user.ReadFile(d.autoConf()); !isMissing(err) {
+		return err
+	}
+	return d.user.writeFile(d.autoConf(), "", 0o600)
+}
+
 // resetOverridden removes our settings from postgresql.auto.conf, like ALTER SYSTEM RESET. They
 // could turn off synchronous replication, or keep a standby from following.
 func (d *DataDir) resetOverridden() error {

@@ -210,7 +210,7 @@ func TestExportWithoutSlot(t *testing.T) {
 	a.sql(t, "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'")
 	must(t, a.Divergence.Keep(ctx)) // recreated, too late for the first row
 	a.sql(t, "insert into keyed values (12)")
-	a.sql(t, "alter table keyed alter n type text") // rewrites the table but changes no row
+	a.sql(t, "alter table keyed alter n type text")
 	must(t, a.Access.AllowClients(ctx, false))
 	dir := filepath.Join(t.TempDir(), "divergence")
 	request := pgrepl.ExportRequest{Cluster: "c1", Epoch: 5, Fork: fork.LSN, Dir: dir}
@@ -222,7 +222,8 @@ func TestExportWithoutSlot(t *testing.T) {
 	}
 	a.Stop(t)
 	sum := a.export(t, fork, dir)
-	if sum.Complete || len(sum.Missing) != 1 || !strings.Contains(sum.Missing[0], "2 transactions are not in a slot") {
+	if sum.Complete || len(sum.Missing) != 2 || !strings.Contains(sum.Missing[0], "rewrote a table") ||
+		!strings.Contains(sum.Missing[1], "2 transactions are not in a slot") {
 		t.Errorf("%+v", sum)
 	}
 	changes := changesOf(t, dir, sum.ID)
@@ -260,6 +261,40 @@ func TestExportUnidentified(t *testing.T) {
 	}
 }
 
+// A slot omits the rows that ALTER TABLE rewrites. They may exist nowhere else.
+func TestExportOfRewrittenTables(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.15.202")
+	n.sql(t, `create table orders (id int primary key, big text); create table log (id int primary key);
+		insert into orders select 1, string_agg(md5(g::text), '') from generate_series(1, 500) g;
+		create materialized view report as select big from orders`)
+	n.sql(t, "create database tight")
+	n.sqlIn(t, "tight", `alter database tight set temp_file_limit = '1MB';
+		create table docs as select g as id, repeat('x', 1000000) as doc from generate_series(1, 6) g`)
+	fork := n.forkHere(t)
+	n.sqlIn(t, "tight", "alter table docs alter id type bigint") // its rows do not fit as text
+	n.writeAll(t, []string{
+		// These lose no row.
+		"vacuum full orders", "cluster orders using orders_pkey", "refresh materialized view report",
+		"alter table log alter id type bigint", "create table copied as table orders",
+		"create unlogged table loaded as table orders",
+		// These do.
+		"alter table loaded set logged",
+		"begin; alter table orders alter id type bigint using id + 1; insert into log values (1); commit",
+		"begin; savepoint a; alter table orders add token uuid default gen_random_uuid(); commit",
+	})
+	n.Stop(t)
+	sum := n.export(t, fork, t.TempDir())
+	if sum.Complete || sum.Physical == "" || len(sum.Missing) != 2 ||
+		!strings.HasPrefix(sum.Missing[0], "3 transactions") || !strings.Contains(sum.Missing[1], "temp_file_limit") {
+		t.Errorf("complete: %t, copy: %q, missing: %q; want a copy for 3 transactions and for the database tight",
+			sum.Complete, sum.Physical, sum.Missing)
+	}
+	if sum.Changes != 2 {
+		t.Errorf("%d changes, want the rows of copied and log", sum.Changes)
+	}
+}
+
 // moveToCET runs pg_waldump as on a host whose time zone is not UTC.
 func moveToCET(t *testing.T, n *node) {
 	bin := filepath.Join(filepath.Dir(n.DataDir), "bin")
@@ -267,88 +302,6 @@ func moveToCET(t *testing.T, n *node) {
 	script := fmt.Sprintf("#!/bin/sh\nTZ=${TZ:-CET-1} exec %s/pg_waldump \"$@\"\n", n.BinDir)
 	must(t, os.WriteFile(filepath.Join(bin, "pg_waldump"), []byte(script), 0o755))
 	n.BinDir = bin
-}
-
-// A former active node drops its logical slots when it follows another node. It keeps them if it is
-// promoted again first.
-func TestDivergenceSlots(t *testing.T) {
-	t.Parallel()
-	ctx := ctxOf(t)
-	a, b := newPair(t, "127.62.3.7", "127.62.3.8")
-	if err := b.Divergence.Keep(ctx); !errors.Is(err, pgrepl.ErrStandby) {
-		t.Errorf("on a standby: %v", err)
-	}
-	a.sql(t, "create database other")
-	must(t, a.Divergence.Keep(ctx))
-	const count = "select count(*)::text from pg_replication_slots where slot_type = 'logical'"
-	if got := a.query(t, count); got != "2" {
-		t.Errorf("%s logical slots, want 2", got)
-	}
-	a.sql(t, "create table notes (n int)")
-	before := a.Monitor.Observe(ctx).Position
-	a.Kill(t)
-	a.boot(t)
-	a.promoteSkipping(t, 0, "node-b") // no other node was active, so the slots still hold the table
-	must(t, a.Divergence.Keep(ctx))
-	if got := a.query(t, "select bool_and(confirmed_flush_lsn < '"+before.LSN.String()+"')::text from pg_replication_slots where slot_type = 'logical'"); got != "true" {
-		t.Error("the logical slots were recreated, want them kept")
-	}
-	a.sql(t, "insert into notes values (1)")
-	end := a.Monitor.Observe(ctx).Position.LSN
-	must(t, a.Divergence.Advance(ctx, end))
-	if got := a.query(t, "select bool_and(confirmed_flush_lsn = '"+end.String()+"')::text from pg_replication_slots where slot_type = 'logical'"); got != "true" {
-		t.Error("the slots did not advance")
-	}
-	must(t, b.Replication.Follow(ctx, a.upstream()))
-	waitFor(t, "b has the row", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
-	a.Stop(t)
-	b.promoteSkipping(t, 0, "node-a")
-	must(t, b.Divergence.Keep(ctx))
-	a.boot(t)
-	must(t, a.Replication.EnsureSlots(ctx, "1", nil))
-	if got := a.query(t, count); got != "2" {
-		t.Errorf("%s logical slots before Follow, want 2", got)
-	}
-	must(t, a.Replication.Follow(ctx, b.upstream()))
-	a.waitStreaming(t)
-	b.sql(t, "insert into notes values (2)")
-	waitFor(t, "a has the next row", func() bool { return a.query(t, "select count(*)::text from notes") == "2" })
-	must(t, a.Replication.EnsureSlots(ctx, "1", nil))
-	if got := a.query(t, count); got != "0" {
-		t.Errorf("%s logical slots after Follow, want 0", got)
-	}
-}
-
-// The driver asks for no slots only once, before it follows. Nothing would advance them later.
-func TestAFollowerDropsItsLogicalSlots(t *testing.T) {
-	t.Parallel()
-	ctx := ctxOf(t)
-	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.17.4")
-	must(t, a.Divergence.Keep(ctx))
-	a.Stop(t)
-	a.boot(t)
-	must(t, a.Replication.EnsureSlots(ctx, "", nil))
-	if got := a.query(t, "select count(*)::text from pg_replication_slots where slot_type = 'logical'"); got != "0" {
-		t.Errorf("%s logical slots, want 0", got)
-	}
-}
-
-// Clients wait for Keep. Here each table costs it 50 ms.
-func TestKeepLimitsTheTimeForKeylessTables(t *testing.T) {
-	t.Parallel()
-	ctx := ctxOf(t)
-	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.17.5")
-	must(t, a.Divergence.Keep(ctx))
-	const forEach = "do $$ begin for i in 1..40 loop execute format('%s', i); end loop; end $$"
-	a.sql(t, fmt.Sprintf(forEach, "create table t%s (n int)"))
-	c, err := pgx.Connect(ctx, a.DSN())
-	must(t, err)
-	defer c.Close(ctx)
-	_, err = c.Exec(ctx, "begin; "+fmt.Sprintf(forEach, "lock table t%s in access share mode"))
-	must(t, err)
-	if err := a.Divergence.Keep(ctx); err == nil || !strings.Contains(err.Error(), "left to the next promotion") {
-		t.Errorf("got %v, want an end before the last table", err)
-	}
 }
 
 // A sequence writes one WAL record for 32 values. That record may belong to a transaction that
@@ -368,24 +321,6 @@ func TestExportHasEverySequence(t *testing.T) {
 	if want := []string{"aborted_id_seq 2", "nested_id_seq 1"}; !slices.Equal(got, want) {
 		t.Errorf("got the sequences %q, want %q", got, want)
 	}
-}
-
-// A promotion calls Keep, and fails if that takes the last connections.
-func TestKeepNeedsFewConnections(t *testing.T) {
-	t.Parallel()
-	ctx := ctxOf(t)
-	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.1.92")
-	const free = 10
-	for i := range 2 * free {
-		a.sql(t, fmt.Sprintf("create database tenant%d strategy file_copy", i))
-	}
-	const full = "select (count(*) + %d >= current_setting('max_connections')::int)::text from pg_stat_activity where backend_type = 'client backend'"
-	for a.query(t, fmt.Sprintf(full, free)) != "true" {
-		c, err := pgx.Connect(ctx, a.DSN())
-		must(t, err)
-		defer c.Close(ctx)
-	}
-	must(t, a.Divergence.Keep(ctx))
 }
 
 // The slots are lost under an open transaction, which writes before the fork and commits after it.
@@ -408,21 +343,5 @@ func TestExportOfACommitWhoseRowsPrecedeTheScan(t *testing.T) {
 	n.Stop(t)
 	if sum := n.export(t, fork, t.TempDir()); sum.Complete || sum.Physical == "" {
 		t.Errorf("the export lacks the commit, and is complete or has no copy: %+v", sum)
-	}
-}
-
-// A slot that nobody advances keeps WAL and old catalog rows.
-func TestAdvanceDropsSlotsOfClosedDatabases(t *testing.T) {
-	t.Parallel()
-	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.53")
-	a.sql(t, "create database model")
-	a.sql(t, "create database closed")
-	a.sql(t, "create database invalid")
-	must(t, a.Divergence.Keep(ctxOf(t)))
-	a.sql(t, invalidate)
-	a.sql(t, "alter database model is_template true; alter database closed allow_connections false")
-	must(t, a.Divergence.Advance(ctxOf(t), 1))
-	if got := a.query(t, "select string_agg(database, ' ') from pg_replication_slots"); got != "postgres" {
-		t.Errorf("these databases have slots: %s", got)
 	}
 }

@@ -123,11 +123,17 @@ func TestPinnedSettingsDoNotHideThoseOfTheCluster(t *testing.T) {
 	if err != nil || !maps.Equal(r.Values, want) {
 		t.Errorf("got %v, %v; want %v", r.Values, err, want)
 	}
+	if c := r.Compared; c["timezone"] != "Europe/Berlin" || c["search_path"] != `"$user", public` || len(c) != 6 {
+		t.Errorf("the settings to compare are %q", c)
+	}
 	// PostgreSQL takes this zone on its command line. In a file it is a syntax error.
 	if n.Settings.CheckShared(ctxOf(t), cluster.Options{"timezone": `<A\'B>1`}) == nil {
 		t.Error("a value with a backslash passes")
 	}
 	if _, err := n.Settings.ApplyShared(ctxOf(t), cluster.Options{"work_mem": "64", "temp_file_limit": "0"}); err != nil {
+		t.Errorf("with little memory and no temporary files: %v", err)
+	}
+	if _, err := n.Setup.Dump(ctxOf(t), new(bytes.Buffer)); err != nil {
 		t.Errorf("with little memory and no temporary files: %v", err)
 	}
 }

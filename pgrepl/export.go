@@ -218,7 +218,7 @@ func (e *exporter) forkTime(ctx context.Context, c *pgx.Conn) (time.Time, error)
 func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 	missed := 0
 	for _, c := range e.scan.Commits {
-		if c.ChangesRows() && !e.seen[c.XID] && !(c.ChangesSchema() && e.decodable(c)) {
+		if c.ChangesRows() && !e.seen[c.XID] {
 			missed++
 		}
 	}
@@ -250,12 +250,6 @@ func (e *exporter) finish(ctx context.Context) (divergence.Summary, error) {
 // changesLargeObjects reports whether a transaction wrote large objects, which no slot holds.
 func changesLargeObjects(s divergence.Schema) bool {
 	return slices.ContainsFunc(s.Catalogs, func(name string) bool { return strings.HasPrefix(name, "pg_largeobject") })
-}
-
-// decodable reports whether the slots cover a transaction. If such a transaction changed the schema
-// and decoded to nothing, it only rewrote a table.
-func (e *exporter) decodable(c divergence.Commit) bool {
-	return !slices.ContainsFunc(c.Databases(), func(db uint32) bool { return !e.covers(db, c.LSN) })
 }
 
 // covers reports whether the slot of a database holds the commits from an LSN on.

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"math"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -116,6 +118,7 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 	}
 	var xid int64
 	var lsn, text string
+	decoded := map[uint32]int{} // rows by transaction
 	unlisted := unlistedCommits{after: e.Fork, end: e.end}
 	_, err = pgx.ForEachRow(rows, []any{&lsn, &xid, &text}, func() error {
 		commit, ok := e.byXID[uint32(xid)]
@@ -129,6 +132,9 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 			return err
 		}
 		e.notUTF8 = e.notUTF8 || !utf8.ValidString(text)
+		if tables[row.Tables[0]].kind != "m" {
+			decoded[commit.XID]++
+		}
 		for _, table := range row.Tables {
 			if tables[table].kind == "m" || table == divergence.AppliedTable {
 				continue // a materialized view, or our own table
@@ -150,6 +156,67 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 	}
 	if unlisted.count > 0 {
 		e.missing("%d transactions of database %q are in its slot, but pg_waldump did not list them", unlisted.count, d.name)
+	}
+	err = e.findRewrites(ctx, c, d, tables, decoded)
+	if refused := (*pgconn.PgError)(nil); errors.As(err, &refused) { // the decoded rows are still good
+		e.missing("ALTER TABLE may have rewritten a table of database %q; the check failed: %q", d.name, refused.Message)
+		return nil
+	}
+	return err
+}
+
+// limitTempFiles lets the session's temporary files fill at most half of the free space, unless the
+// operator has set a limit.
+func (e *exporter) limitTempFiles(ctx context.Context, c *pgx.Conn) error {
+	free, err := freeSpace(e.cfg.DataDir)
+	if err != nil {
+		return err
+	}
+	_, err = c.Exec(ctx, `select set_config('temp_file_limit', $1, false)
+		where current_setting('temp_file_limit') = '-1'`, fmt.Sprintf("%dkB", min(free/2>>10, math.MaxInt32)))
+	return err
+}
+
+// findRewrites reports the transactions in which ALTER TABLE rewrote rows. Their values can be new,
+// as with SET LOGGED or USING. The slot prints them only on request, and then like inserts. So this
+// decodes again, and compares the numbers of rows. VACUUM FULL and CLUSTER add no row to a slot.
+func (e *exporter) findRewrites(ctx context.Context, c *pgx.Conn, d database, tables map[[2]string]layout,
+	decoded map[uint32]int) error {
+	var xids []int64
+	for _, commit := range e.scan.Commits {
+		if commit.ChangesSchema() && slices.Contains(commit.Databases(), uint32(d.oid)) {
+			xids = append(xids, int64(commit.XID))
+		}
+	}
+	if len(xids) == 0 {
+		return nil
+	}
+	// The server first writes all rows to a file. As text they can be far larger than their WAL.
+	if err := e.limitTempFiles(ctx, c); err != nil {
+		return err
+	}
+	rows, err := c.Query(ctx, `select xid::text::bigint, data
+		from pg_logical_slot_peek_changes($1, null, null, 'include-rewrites', 'on')
+		where xid::text::bigint in (select unnest($2::bigint[]))`, d.slot, xids)
+	if err != nil {
+		return err
+	}
+	var xid int64
+	var text string
+	all := map[uint32]int{}
+	_, err = pgx.ForEachRow(rows, []any{&xid, &text}, func() error {
+		row, ok, err := divergence.ParseRow(text)
+		if ok && tables[row.Tables[0]].kind != "m" {
+			all[uint32(xid)]++
+		}
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("decode slot %s with rewrites: %w", d.slot, err)
+	}
+	maps.DeleteFunc(all, func(xid uint32, n int) bool { return n == decoded[xid] })
+	if len(all) > 0 {
+		e.missing("%d transactions of database %q rewrote a table with ALTER TABLE", len(all), d.name)
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package pgrepl_test
 
 import (
+	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -31,6 +32,7 @@ func TestCertificateOfAMemberIsNoDatabaseUser(t *testing.T) {
 	if _, err := connectWith(t, a, ca.Issue(t, "postgres", "127.10.2.12", "witness"), "dbname=postgres user=postgres"); err == nil {
 		t.Error("the witness has logged in as the superuser")
 	}
+	checkCertRuleWithoutAcceptedRules(t, a)
 
 	b := bareNode(t, ca, "node-b", "127.10.2.12")
 	for rule, problems := range map[string]int{
@@ -46,6 +48,49 @@ func TestCertificateOfAMemberIsNoDatabaseUser(t *testing.T) {
 			t.Errorf("%s: got %q, want %d problems", rule, got, problems)
 		}
 	}
+}
+
+// Without accepted rules, a rule with the method cert and those after it have no effect.
+func checkCertRuleWithoutAcceptedRules(t *testing.T, a *node) {
+	ctx, dir := ctxOf(t), filepath.Dir(a.Instance.ConfigFile)
+	accepted := filepath.Join(dir, "understudy", "accepted-rules.json")
+	hba := []byte("host template1 all all trust\nhostssl all all all \\\n cert\nhost all all all trust\n")
+	must(t, os.WriteFile(filepath.Join(dir, "pg_hba.conf"), hba, 0o644))
+	admits := func(name, database string) bool {
+		c, err := connectWith(t, a, a.ca.Issue(t, name, "127.10.2.12", "witness"), "user=postgres dbname="+database)
+		if err == nil {
+			must(t, c.Close(ctx))
+		}
+		return err == nil
+	}
+	reopen := func() {
+		must(t, a.Access.AllowClients(ctx, false))
+		must(t, a.Access.AllowClients(ctx, true))
+	}
+	expectCut := func(when string) {
+		t.Helper()
+		early, byCert, late := admits("w", "template1"), admits("postgres", "postgres"), admits("w", "postgres")
+		if !early || byCert || late {
+			t.Errorf("%s: admitted before the rule %t, by it %t, after it %t", when, early, byCert, late)
+		}
+	}
+	must(t, os.Remove(accepted))
+	reopen()
+	expectCut("before any rules are accepted")
+
+	earlier, err := json.Marshal(map[string][]byte{"HBA": hba})
+	must(t, err)
+	must(t, os.WriteFile(accepted, earlier, 0o644))
+	if reopen(); !admits("postgres", "postgres") {
+		t.Error("a rule that an earlier build has accepted has no effect")
+	}
+
+	must(t, os.WriteFile(accepted, []byte("damaged"), 0o644))
+	problem, err := a.Access.RefreshRules(ctx)
+	if err != nil || !strings.HasPrefix(problem, "line 3 of ") || !strings.Contains(problem, "have no effect") {
+		t.Errorf("the problem is %q, %v", problem, err)
+	}
+	expectCut("after damage to the accepted rules")
 }
 
 // The owner of the jobs' database swaps it for another after OpenJobs has checked it.

@@ -14,7 +14,7 @@ import (
 	"github.com/gofrs/flock"
 )
 
-// These files and folders are next to a data directory D:
+// These files and folders are next to a data directory D; docs/reference/paths.md lists them all:
 //
 //	D.rewinding      a rewind or a restore has started, so D must not start
 //	D.complete       D is a complete copy of the database and may be elected
@@ -39,7 +39,10 @@ func oldDir(dataDir string, at time.Time) string {
 	return dataDir + ".old-" + at.UTC().Format("20060102T150405.000")
 }
 
-const standbySignal = "standby.signal"
+const (
+	standbySignal  = "standby.signal"
+	recoverySignal = "recovery.signal"
+)
 
 // completeness is the content of D.complete.
 type completeness struct {
@@ -88,6 +91,7 @@ func (d *DataDir) describeMarks() string {
 		return startsMark(dir) + missing
 	case outdated:
 		return `the data directory is outdated, so this node cannot start PostgreSQL or be elected; ` +
+			`it may still be the right one, if PostgreSQL last started on an old copy; ` +
 			`see "The wrong disk is mounted" in docs/guides/troubleshooting.md`
 	}
 	return ""

@@ -192,7 +192,7 @@ func (m *Monitor) Ping(ctx context.Context) error {
 func (m *Monitor) Query(ctx context.Context) error {
 	const query = "select"
 	err := m.sessions.check.with(ctx, func(c *pgx.Conn) error { return c.PgConn().Exec(ctx, query).Close() })
-	if isFull(err) { // our other sessions may have taken the last connections
+	if isFull(err) { // a refusal is no answer: hung sessions fill a server too
 		err = m.sessions.sql(ctx, query)
 	}
 	if err != nil {

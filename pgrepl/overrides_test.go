@@ -299,6 +299,7 @@ func TestOutdatedDirectoryIsReported(t *testing.T) {
 	must(t, os.WriteFile(a.Instance.DataDir+".starts", []byte("0\n"), 0o600))
 	const want = "the data directory is outdated"
 	a.wantProblem(t, want)
+	a.wantProblem(t, "it may still be the right one") // the count does not tell which disk has more commits
 	if _, err := a.Replication.Detach(ctxOf(t)); !errors.Is(err, pgrepl.ErrNotRunning) || !strings.Contains(err.Error(), want) {
 		t.Errorf("Detach: %v; want %q", err, want)
 	}

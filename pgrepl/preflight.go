@@ -204,6 +204,9 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	if links, err := os.ReadDir(filepath.Join(s.cfg.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
 		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")
 	}
+	if problem := s.data.linkProblem(); problem != "" {
+		add(problem, "stop PostgreSQL and move that folder back into the data directory")
+	}
 	operators, err := s.settings.readOriginals()
 	if err != nil { // Prepare has not run yet
 		operators.HBA, _ = s.data.configured(ctx, "hba_file")
@@ -221,8 +224,8 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	return problems
 }
 
-// InUse describes the first thing it finds that an empty installation lacks, or returns "". The
-// error wraps ErrNotRunning if the server is stopped. It does not need Prepare.
+// InUse describes the first thing it finds that an empty installation lacks, or returns "". A
+// stopped server stays stopped, and no client can reach it meanwhile. InUse does not need Prepare.
 func (s *Setup) InUse(ctx context.Context) (what string, err error) {
 	err = s.sessions.row(ctx, inUseSQL, nil, &what)
 	switch {
@@ -231,7 +234,10 @@ func (s *Setup) InUse(ctx context.Context) (what string, err error) {
 	case err == nil:
 		return what, nil
 	case s.data.postmaster() == 0:
-		return "", fmt.Errorf("look for data in the database: %w", ErrNotRunning)
+		// A server that is just starting may lock the data directory first.
+		if what, err = s.inUseStopped(ctx); err == nil || s.data.postmaster() == 0 {
+			return what, err
+		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -246,6 +252,29 @@ func (s *Setup) InUse(ctx context.Context) (what string, err error) {
 		}
 	}
 }
+
+// inUseStopped runs inUseSQL in single-user mode, which opens no socket and ends with this process.
+// The database may be a former member's stale copy, so it must not accept writes.
+func (s *Setup) inUseStopped(ctx context.Context) (string, error) {
+	if exists(filepath.Join(s.cfg.DataDir, standbySignal)) {
+		return foundStandby, nil
+	}
+	if exists(filepath.Join(s.cfg.DataDir, recoverySignal)) { // single-user mode would end it, and not pause
+		return "an unfinished recovery", nil
+	}
+	out, err := s.singleUser(ctx, "set search_path = pg_catalog, pg_temp; select coalesce(("+inUseSQL+"), '') as what")
+	if err != nil {
+		return "", fmt.Errorf("look for data in the database: %w", err)
+	}
+	found := singleUserValue.FindStringSubmatch(out)
+	if found == nil {
+		return "", fmt.Errorf("look for data in the database: unexpected answer %q", out)
+	}
+	return found[1], nil
+}
+
+// singleUserValue matches the column what, as single-user mode prints it.
+var singleUserValue = regexp.MustCompile(`(?s)1: what = "(.*)"\t\(typeid`)
 
 // startTimeout is how long InUse waits for a starting server.
 const startTimeout = 30 * time.Second
@@ -275,6 +304,8 @@ func (s *Setup) inUseAsOwner(ctx context.Context) (string, error) {
 	return strings.TrimSpace(out), err
 }
 
+const foundStandby = "standby of another server"
+
 const inUseSQL = `select what from (
 	select 1 as n, 'database ' || datname as what from pg_database where datname not in ('postgres', 'template0', 'template1')
 	union all
@@ -284,5 +315,5 @@ const inUseSQL = `select what from (
 	union all
 	select 3, 'role ' || rolname from pg_roles where oid >= 16384 and rolname not in ('` + AdminRole + `', '` + ReplicaRole + `')
 	union all
-	select 4, 'standby of another server' where pg_is_in_recovery() and current_setting('primary_conninfo') <> ''
+	select 4, '` + foundStandby + `' where pg_is_in_recovery() and current_setting('primary_conninfo') <> ''
 	) found order by n, what limit 1`

@@ -71,6 +71,11 @@ func (p *private) start(ctx context.Context) error {
 	} {
 		argv = append(argv, "-c", set.name+"="+set.value)
 	}
+	// Without archive_mode, a checkpoint would remove the segments that are not archived yet. If there
+	// are none, it may free space.
+	if ready, _ := cfg.readyFiles(); len(ready) > 0 {
+		argv = append(argv, "-c", "wal_keep_size=1TB")
+	}
 	ctx, p.stop = context.WithCancel(ctx)
 	go func() {
 		_, err := user.Run(ctx, command.Op{Label: "run the server privately", Argv: argv})

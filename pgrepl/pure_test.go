@@ -57,6 +57,7 @@ func TestParameters(t *testing.T) {
 		{"max_connections", "300", ""},
 		{"synchronous_commit", "remote_apply", ""},
 		{"synchronous_commit", "local", "loses acknowledged commits"},
+		{"Synchronous_Commit", "off", "loses acknowledged commits"},
 		{"Fsync", "off", "set by understudy"},
 		{"primary_conninfo", "host=x", "set by understudy"},
 		{"restart_after_crash", "on", "set by understudy"},

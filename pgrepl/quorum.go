@@ -155,7 +155,7 @@ func (r *Replication) applyNames(ctx context.Context, names string, members []st
 	}
 	return wait.Until(ctx, pollInterval, func() (bool, error) {
 		inEffect := true
-		err := r.sessions.pool.with(ctx, func(c *pgx.Conn) error {
+		err := r.sessions.with(ctx, func(c *pgx.Conn) error {
 			rows, err := c.Query(ctx, `select application_name, coalesce(sync_priority, 0) from pg_stat_replication
 				where state in ('streaming', 'catchup') and usename = '`+ReplicaRole+`'`)
 			if err != nil {

@@ -57,7 +57,7 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 	if r.Timeline > 1 {
 		err = s.write(s.Backups.WALFile(r.Timeline.HistoryFile()), r.History)
 	}
-	if err := errors.Join(err, s.user.remove(filepath.Join(s.DataDir, standbySignal)), s.write(filepath.Join(s.DataDir, "recovery.signal"), "")); err != nil {
+	if err := errors.Join(err, s.user.remove(filepath.Join(s.DataDir, standbySignal)), s.write(filepath.Join(s.DataDir, recoverySignal), "")); err != nil {
 		return got, err
 	}
 	var complaint string

@@ -138,8 +138,8 @@ func (s *Settings) waitApplied(ctx context.Context, p *pending) error {
 	}
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		c, err := s.sessions.connect(ctx)
-		if isFull(err) { // max_connections does not count replication connections
-			c, err = s.sessions.connectReplication(ctx)
+		if isFull(err) {
+			c, err = s.sessions.connectSpare(ctx)
 		}
 		if err != nil {
 			return false, err

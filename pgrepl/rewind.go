@@ -72,7 +72,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	}
 	// pg_rewind runs crash recovery in single-user mode, which refuses to start a standby.
 	signal := filepath.Join(cp.cfg.DataDir, standbySignal)
-	if err := cp.user.remove(signal, filepath.Join(cp.cfg.DataDir, "recovery.signal")); err != nil {
+	if err := cp.user.remove(signal, filepath.Join(cp.cfg.DataDir, recoverySignal)); err != nil {
 		return err
 	}
 	argv := []string{cp.cfg.bin("pg_rewind"), "--target-pgdata=" + cp.cfg.DataDir, "--config-file=" + cp.cfg.ConfigFile,

@@ -3,7 +3,9 @@ package pgrepl
 import (
 	"context"
 	"fmt"
+	"maps"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/understudy-ha/understudy/internal/command"
@@ -20,7 +22,8 @@ import (
 func (s *Setup) EnsureRoles(ctx context.Context) (err error) {
 	defer wrap(&err, "create the roles of understudy")
 	if s.data.postmaster() == 0 {
-		return s.singleUser(ctx, rolesSQL)
+		_, err := s.singleUser(ctx, rolesSQL)
+		return err
 	}
 	return s.sessions.restoreRoles(ctx)
 }
@@ -43,25 +46,33 @@ func (s *sessions) restoreRoles(ctx context.Context) error {
 	return s.execInTx(ctx, "set local lock_timeout = '50ms'", rolesSQL, "select "+divergence.MarkSQL)
 }
 
-// singleUser runs statements on a stopped server in single-user mode. It refuses the directory of a
-// standby, which that mode would turn into a primary.
-func (s *Setup) singleUser(ctx context.Context, statements string) error {
+// singleUser runs statements on a stopped server in single-user mode, and returns the output. It
+// refuses the directory of a standby, which that mode would turn into a primary.
+func (s *Setup) singleUser(ctx context.Context, statements string) (string, error) {
 	if exists(filepath.Join(s.cfg.DataDir, standbySignal)) {
-		return fmt.Errorf("%w, and its data directory is a standby's; start it first", ErrNotRunning)
+		return "", fmt.Errorf("%w, and its data directory is a standby's; start it first", ErrNotRunning)
+	}
+	settings := pinned.Parameters(map[string]string{
+		"config_file": s.cfg.ConfigFile, "log_destination": "stderr", "logging_collector": "off",
+		"exit_on_error": "on", "synchronous_commit": "local",
+		"wal_level": "logical", // pg_control records it, and no standby starts after the operator's "minimal"
+	})
+	argv := []string{s.cfg.bin("postgres"), "--single", "-j", "-D", s.cfg.DataDir}
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		argv = append(argv, "-c", name+"="+settings[name])
 	}
 	out, err := s.user.Run(ctx, command.Op{
 		Label: "run single-user mode",
-		Argv: []string{s.cfg.bin("postgres"), "--single", "-j", "-D", s.cfg.DataDir, "-c", "config_file=" + s.cfg.ConfigFile,
-			"-c", "log_destination=stderr", "-c", "logging_collector=off", "-c", "exit_on_error=on", "-c", "synchronous_commit=local", "postgres"},
-		In: strings.NewReader(statements + ";\n\n"),
+		Argv:  append(argv, "postgres"),
+		In:    strings.NewReader(statements + ";\n\n"),
 	})
 	if err != nil {
-		return err
+		return "", err
 	}
 	if i := strings.Index(out, "ERROR:"); i >= 0 {
-		return fmt.Errorf("run single-user mode: %s", strings.TrimSpace(out[i:]))
+		return "", fmt.Errorf("run single-user mode: %s", strings.TrimSpace(out[i:]))
 	}
-	return nil
+	return out, nil
 }
 
 // rolesMade wants CONNECT granted to the role itself, because many revoke it from PUBLIC.

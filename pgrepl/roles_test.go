@@ -2,6 +2,8 @@ package pgrepl_test
 
 import (
 	"errors"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -17,8 +19,13 @@ func TestRoles(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	// Single-user mode must ignore these. No standby starts on WAL that was written with the first.
+	single := filepath.Join(filepath.Dir(a.ConfigFile), "conf.d", "single.conf")
+	const minimal = "wal_level = minimal\nmax_wal_senders = 0\n"
+	must(t, os.WriteFile(single, []byte(minimal+"statement_timeout = 1\ndefault_transaction_read_only = on\n"), 0o644))
 	must(t, a.Setup.EnsureRoles(ctx))
 	must(t, a.Setup.EnsureRoles(ctx))
+	must(t, os.WriteFile(single, []byte(minimal), 0o644)) // for the test's sessions
 	activate(t, a)
 	must(t, a.Setup.EnsureRoles(ctx))
 	a.sql(t, "revoke execute on function pg_read_binary_file(text) from understudy_replica")

@@ -34,11 +34,15 @@ func (a *Access) readRules() (operatorRules, originals, error) {
 	return operatorRules{[]byte(hba), []byte(ident)}, from, errors.Join(hbaErr, identErr)
 }
 
-// acceptedRules returns the accepted rules, or the operator's files until there are any.
+// acceptedRules returns the accepted rules, or the operator's files until there are any. Those end
+// before the first rule that admits a client by certificate. Without that rule alone, a later one
+// could admit the clients that it kept out.
 func (a *Access) acceptedRules() (rules operatorRules, err error) {
 	text, err := a.user.readOptional(a.cfg.acceptedFile())
 	if err != nil || json.Unmarshal([]byte(text), &rules) != nil {
 		rules, _, err = a.readRules()
+		before, _ := cutAtCertRule(string(rules.HBA))
+		rules.HBA = []byte(before)
 	}
 	return rules, err
 }
@@ -88,8 +92,13 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 	if err != nil {
 		return "", err
 	}
+	written := a.hbaSnapshot()
 	if problem = findCertRule(from.HBA, string(rules.HBA)); problem != "" {
-		problem += "; the former rules stay until you " + certRuleRemedy
+		effect := "the former rules stay"
+		if before, _ := cutAtCertRule(string(rules.HBA)); before == string(former.HBA) {
+			effect = "that rule and all after it have no effect"
+		}
+		problem += "; " + effect + " until you " + certRuleRemedy
 	} else if err = a.writeAllowed(rules); err == nil {
 		problem, err = a.findError(ctx, from)
 	}
@@ -97,7 +106,11 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 		a.rejected = rejection{text, problem, time.Now()}
 	}
 	if err != nil || problem != "" {
-		return problem, errors.Join(err, a.writeAllowed(former))
+		err = errors.Join(err, a.writeAllowed(former))
+		if a.hbaSnapshot() != written { // no rules are accepted, and the server has older ones
+			a.mustReload.Store(true)
+		}
+		return problem, err
 	}
 	a.mustReload.Store(true)
 	return "", a.user.writeFile(a.cfg.acceptedFile(), text, 0o600)
@@ -111,18 +124,30 @@ const certRuleRemedy = "use a password there, such as scram-sha-256"
 // findCertRule describes the first rule that admits a client by its certificate alone, or returns
 // "". PostgreSQL trusts the cluster's CA, and a witness can get any name from that.
 func findCertRule(file, hba string) string {
+	if _, line := cutAtCertRule(hba); line > 0 {
+		return fmt.Sprintf("line %d of %s admits clients by certificate, "+
+			"but understudy replaces PostgreSQL's CA with the cluster's", line, file)
+	}
+	return ""
+}
+
+// cutAtCertRule returns the text before the first certRule, and the number of that rule's last
+// line. If there is none, it returns all of the text and 0.
+func cutAtCertRule(hba string) (before string, lastLine int) {
 	var rule string
-	for i, line := range strings.Split(strings.ReplaceAll(hba, `"`, ""), "\n") {
+	lines, first := strings.SplitAfter(hba, "\n"), 0
+	for i, line := range lines {
+		line = strings.TrimSuffix(strings.ReplaceAll(line, `"`, ""), "\n")
 		start, continues := strings.CutSuffix(strings.TrimSuffix(line, "\r"), `\`)
 		if rule += start; continues {
 			continue
 		}
-		line, _, _ = strings.Cut(rule, "#")
-		if rule = ""; certRule.MatchString(line) {
-			return fmt.Sprintf("line %d of %s admits clients by certificate, but understudy replaces PostgreSQL's CA with the cluster's", i+1, file)
+		if line, _, _ = strings.Cut(rule, "#"); certRule.MatchString(line) {
+			return strings.Join(lines[:first], ""), i + 1
 		}
+		rule, first = "", i+1
 	}
-	return ""
+	return hba, 0
 }
 
 // writeAllowed writes our files with clients allowed. The caller holds a.mu.

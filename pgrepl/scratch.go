@@ -237,7 +237,7 @@ func (cp *Copier) AddToHistory(dir string, tl wal.Timeline, comment string) erro
 // server that can follow a primary.
 func (s *Scratch) RecoverAsStandby(ctx context.Context, r Recovery, to wal.LSN) error {
 	_, err := s.recover(ctx, r, []setting{{"hot_standby", "off"}, {"recovery_target_lsn", to.String()}, {"recovery_target_action", "shutdown"}}, nil)
-	return cmp.Or(err, s.user.remove(filepath.Join(s.DataDir, "recovery.signal")))
+	return cmp.Or(err, s.user.remove(filepath.Join(s.DataDir, recoverySignal)))
 }
 
 // ChecksumsBefore replays the WAL before an LSN, and reads all tables of a database. Another call
@@ -322,9 +322,9 @@ func (s *Scratch) Load(ctx context.Context, l Locale, dump io.Reader) error {
 		return err
 	}
 	psql := []string{"psql", "-Xq", "--set=ON_ERROR_STOP=1", "--dbname=postgres"}
-	env := pinned.Env()
+	env := pinned.Env("work_mem") // a materialized view may need more
 	if l.HasPinnedMoney {
-		env = pinned.EnvWithMoney()
+		env = pinned.EnvWithMoney("work_mem")
 	}
 	if err := s.client(ctx, command.Op{Label: "load the database", Argv: psql, Env: env, In: dump, Out: io.Discard}, l.defaults()...); err != nil {
 		return err
@@ -376,6 +376,9 @@ func (cp *Copier) Replace(ctx context.Context, with, keepAs string, stop func() 
 		return err
 	}
 	if _, err := cp.settings.change(ctx, func(d *dynamic) { d.conninfo, d.slot = "", "" }); err != nil && !errors.Is(err, ErrNotRunning) {
+		return err
+	}
+	if err := cp.data.ensureAutoConf(); err != nil {
 		return err
 	}
 	if err := cp.settings.RaiseLimits(ctx); err != nil {

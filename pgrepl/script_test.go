@@ -45,10 +45,10 @@ func TestEncodingCannotRunPsqlCommands(t *testing.T) {
 	n.sql(t, `create database "ā 'x=""y"" +%41"`)
 
 	fork := n.forkHere(t)
-	const insert = `insert into t values ('ā', 'ā\''', '😀');`
+	const insert = `insert into t values ('ā', 'ā\''', E'😀\x1b\r\x7f');`
 	n.sqlIn(t, "setting", insert+`select setval('"ā"', 7)`)
 	n.sqlIn(t, "trigger", "set session_replication_role = replica;"+insert+insert)
-	n.sqlIn(t, "bytes", `insert into t values ('ā\')`)
+	n.sqlIn(t, "bytes", `insert into t values (E'ā\x1b\r1\\')`)
 	exports, dir := t.TempDir(), t.TempDir()
 	sum := n.export(t, fork, exports)
 	n.runScript(t, sum, append(changesOf(t, exports, sum.ID), divergence.Change{N: 9, Database: odd, Op: divergence.Truncate}), dir)

@@ -14,14 +14,23 @@
 // the Monitor.
 //
 //	prepare.go     sets a server up; conf.go has its settings, roles.go its roles
-//	hba.go         who may connect
+//	preflight.go   what a server must be like before that; release.go undoes the set-up
+//	reload.go      changes settings; shared.go has those of all managers, limits.go raises limits
+//	hba.go         who may connect; rules.go keeps the operator's rules, managers.go who replicates
+//	connect.go     understudy's own sessions; private.go starts a server that only we can reach
 //	observe.go     the Monitor; control.go reads the control data and the timeline history
 //	standby.go     follows, detaches and promotes; slots.go keeps the replication slots
+//	stall.go       a standby that cannot finish its start; damaged.go one with damaged WAL
+//	torn.go        WAL that ends within a record; partialfork.go WAL that ends before a fork
+//	timelines.go   skips timeline numbers, so that two partitions do not use the same one
 //	quorum.go      which standbys must confirm a commit
 //	clone.go       copies the primary; rewind.go rewinds, aside.go sets a data directory aside
 //	datadir.go     finds and stops the server's process
+//	marks.go       the files beside the data directory; starts.go notices an outdated directory
 //	divergence.go  keeps diverged writes, and export.go exports them; divergence/ stores them
 //	backups.go     what backups need; recovery.go and scratch.go restore into a scratch server
+//	archive.go     runs the operator's archive_command before a rewind; backups do not use it
+//	jobs.go        the role and schema of the job queue; drill.go those of a failover drill
 //	helper/        postgres-helper and its client
 //	pgtest/        real servers for tests
 package pgrepl
@@ -283,6 +292,7 @@ func assemble(c Config, user *systemUser) *Server {
 	s := &Server{Config: c}
 	cfg := &s.Config
 	s.sessions = &sessions{cfg: cfg}
+	s.sessions.spareLogin = make(chan struct{}, 1)
 	s.sessions.pool.connect = s.sessions.connect
 	s.sessions.check.connect = s.sessions.connect
 	s.sessions.ident.connect = s.sessions.connectReplication

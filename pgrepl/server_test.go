@@ -91,21 +91,27 @@ func TestHold(t *testing.T) {
 	}
 }
 
-// InUse finds data that a join must not overwrite, both before and after Prepare.
+// InUse finds data that a join must not overwrite, both before and after Prepare. A stopped server
+// stays stopped.
 func TestInUse(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	if _, err := a.Setup.InUse(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
-		t.Errorf("stopped: %v", err)
-	}
-	a.Instance.Start(t)
 	expect := func(want string) {
 		t.Helper()
 		if got, err := a.Setup.InUse(ctx); err != nil || got != want {
 			t.Errorf("in use: %q %v, want %q", got, err, want)
 		}
 	}
+	expectStopped := func(want string) {
+		t.Helper()
+		expect(want)
+		if _, err := os.Stat(filepath.Join(a.Instance.DataDir, "postmaster.pid")); err == nil {
+			t.Error("a server runs")
+		}
+	}
+	expectStopped("")
+	a.Instance.Start(t)
 	expect("")
 	a.sql(t, "create role app")
 	expect("role app")
@@ -114,12 +120,49 @@ func TestInUse(t *testing.T) {
 	a.sql(t, "create database app")
 	expect("database app")
 	a.Instance.Stop(t)
+	expectStopped("database app")
+	signal := filepath.Join(a.Instance.DataDir, "standby.signal")
+	must(t, os.WriteFile(signal, nil, 0o600))
+	expectStopped("standby of another server")
+	recovery := filepath.Join(a.Instance.DataDir, "recovery.signal")
+	must(t, os.Rename(signal, recovery))
+	expectStopped("an unfinished recovery")
+	must(t, os.Remove(recovery))
 	activate(t, a)
 	expect("database app")
 	a.sql(t, "drop database app")
 	a.sql(t, "drop table notes")
 	a.sql(t, "drop role app")
 	expect("")
+}
+
+// A join may follow the host's boot so closely that the server starts while InUse runs.
+func TestInUseWhileTheServerStarts(t *testing.T) {
+	t.Parallel()
+	i := pgtest.New(t, "127.10.2.11")
+	cfg := configOf(i, "node-a")
+	cfg.BinDir = filepath.Join(filepath.Dir(i.DataDir), "bin")
+	asked := filepath.Join(i.DataDir, "asked")
+	script := `#!/bin/sh
+test "$1" != --single || until touch ` + asked + ` && test -s "$4/postmaster.pid"; do sleep 0.05; done
+exec ` + pgtest.BinDir + `/postgres "$@"`
+	must(t, os.Mkdir(cfg.BinDir, 0o755))
+	must(t, os.WriteFile(filepath.Join(cfg.BinDir, "postgres"), []byte(script), 0o755))
+	must(t, os.Symlink(filepath.Join(pgtest.BinDir, "psql"), filepath.Join(cfg.BinDir, "psql")))
+	s, err := pgrepl.New(cfg)
+	must(t, err)
+	defer s.Close()
+	ctx, done := ctxOf(t), make(chan error, 1)
+	go func() {
+		_, err := s.Setup.InUse(ctx)
+		done <- err
+	}()
+	must(t, wait.Until(ctx, 10*time.Millisecond, func() (bool, error) {
+		_, err := os.Stat(asked)
+		return err == nil || len(done) > 0, nil
+	}))
+	i.Start(t)
+	must(t, <-done)
 }
 
 // Release removes all of understudy's files and leaves the operator's unchanged, on a primary and

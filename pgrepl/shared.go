@@ -52,20 +52,28 @@ func (s *Settings) CheckShared(ctx context.Context, settings cluster.Options) er
 			return fmt.Errorf("%s cannot be lowered from %d: a standby needs at least the value of its primary", name, now)
 		}
 	}
-	return s.tryShared(ctx, settings)
+	return s.tryShared(ctx, settings, shared)
 }
 
 // trialConf suits every size of WAL segment, which PostgreSQL's defaults do not.
 const trialConf = "min_wal_size = 2GB\nmax_wal_size = 2GB\n"
 
 // tryShared checks the names, and then lets PostgreSQL try the values in a data directory without
-// data. "--check" allocates the shared memory. "-C" with a computed setting compares the values
-// with pg_control, as a start does.
-func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) error {
+// data. "-C" with a computed setting compares the values with pg_control, as a start does. old is
+// the present text of sharedFile.
+//
+// "--check" allocates the shared memory, beside that of the running server. The host may not have
+// it twice, so only a change that needs a restart is tried that way.
+func (s *Settings) tryShared(ctx context.Context, settings cluster.Options, old string) error {
 	if len(settings) == 0 {
 		return nil
 	}
-	if err := s.checkSharedNames(ctx, settings); err != nil {
+	known, err := s.user.Run(ctx, command.Op{Label: "list the settings",
+		Argv: []string{s.cfg.bin("postgres"), "--describe-config"}})
+	if err != nil {
+		return err
+	}
+	if err := checkSharedNames(known, settings); err != nil {
 		return err
 	}
 	version, err := s.user.ReadFile(filepath.Join(s.cfg.DataDir, "PG_VERSION"))
@@ -88,7 +96,11 @@ func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) erro
 	for _, name := range slices.Sorted(maps.Keys(settings)) {
 		args = append(args, "-c", name+"="+settings[name])
 	}
-	for _, mode := range [][]string{{"--check"}, {"-C", "shared_memory_size"}} {
+	modes := [][]string{{"-C", "shared_memory_size"}}
+	if needsRestart(known, old, settings) {
+		modes = append(modes, []string{"--check"})
+	}
+	for _, mode := range modes {
 		argv := slices.Concat([]string{s.cfg.bin("postgres")}, mode, args)
 		if _, err := s.user.Run(ctx, command.Op{Label: "try the settings", Argv: argv}); err != nil {
 			return err
@@ -97,11 +109,24 @@ func (s *Settings) tryShared(ctx context.Context, settings cluster.Options) erro
 	return nil
 }
 
-func (s *Settings) checkSharedNames(ctx context.Context, settings cluster.Options) error {
-	known, err := s.user.Run(ctx, command.Op{Label: "list the settings", Argv: []string{s.cfg.bin("postgres"), "--describe-config"}})
-	if err != nil {
-		return err
+// needsRestart reports whether settings adds, changes or removes a line of old that PostgreSQL
+// reads only when it starts. known is the output of "postgres --describe-config".
+func needsRestart(known, old string, settings cluster.Options) bool {
+	for line := range strings.Lines(known) {
+		name, rest, _ := strings.Cut(line, "\t")
+		if !strings.HasPrefix(rest, "postmaster\t") {
+			continue
+		}
+		value, isSet := settings[name]
+		if isSet && !strings.Contains(old, "\n"+sharedLine(name, value)) ||
+			!isSet && strings.Contains(old, "\n"+name+" = ") {
+			return true
+		}
 	}
+	return false
+}
+
+func checkSharedNames(known string, settings cluster.Options) error {
 	allowed := slices.Clone(sharedNames)
 	for line := range strings.Lines(known) { // name, context, group, type, ...
 		f := strings.Split(line, "\t")
@@ -171,7 +196,7 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 	}
 	s.sharedLoaded.Store(false)
 	if text != old {
-		if err := s.tryShared(ctx, settings); err != nil {
+		if err := s.tryShared(ctx, settings, old); err != nil {
 			return err
 		}
 		// The limits that were raised earlier must not hide higher ones.
@@ -219,6 +244,11 @@ const tablespaceSQL = `select coalesce(min(quote_ident(spcname)), '') from pg_ta
 // Then it is the value in the server's configuration.
 const serverValueSQL = `case when source <> 'client' then current_setting(name) else coalesce(
 	(select f.setting from pg_file_settings f where lower(f.name) = lower(pg_settings.name) order by seqno desc limit 1), boot_val, '') end`
+
+// comparedSQL returns SettingsReport.Compared.
+const comparedSQL = `select json_object_agg(lower(name), ` + serverValueSQL + `) from pg_settings
+	where lower(name) in ('timezone', 'datestyle', 'intervalstyle', 'search_path', 'default_text_search_config',
+		'shared_preload_libraries')`
 
 // alteredSQL lists the settings of ALTER SYSTEM. pg_settings would hide those that our session
 // pins.
@@ -275,7 +305,16 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	if err == nil {
 		err = c.QueryRow(ctx, falseStandbySQL).Scan(&r.FalseStandby)
 	}
-	var tablespace, fileError, invalid string
+	if err == nil {
+		err = c.QueryRow(ctx, comparedSQL).Scan(&r.Compared)
+	}
+	var lost, tablespace, fileError, invalid string
+	if err == nil {
+		err = c.QueryRow(ctx, lostDatabaseSQL).Scan(&lost)
+		if hasState(err, insufficientPrivilege) { // findUnreadable names the folder
+			err = nil
+		}
+	}
 	if err == nil {
 		err = c.QueryRow(ctx, tablespaceSQL).Scan(&tablespace)
 	}
@@ -303,6 +342,12 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 		r.Problem = fmt.Sprintf("the tablespace %s blocks every rewind and clone, so a failed node cannot return; "+
 			"it also blocks restores and drills, which would overwrite it; "+
 			"move its tables and indexes to pg_default, and drop it", tablespace)
+	}
+	if lost != "" {
+		r.Problem = fmt.Sprintf("this node lacks the files of database %s; %s", lost, linkGuide)
+	}
+	if problem := s.data.linkProblem(); problem != "" { // also explains lost files, if its disk is not mounted
+		r.Problem = problem + "; " + linkGuide
 	}
 	if invalid != "" {
 		r.Problem = fmt.Sprintf("PostgreSQL's next start will fail: %s; correct that line", invalid)

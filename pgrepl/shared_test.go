@@ -1,7 +1,9 @@
 package pgrepl_test
 
 import (
+	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -34,6 +36,32 @@ func TestTrialKnowsTheSegmentSize(t *testing.T) {
 	must(t, err)
 	try("max_wal_size", "100MB", false)
 	try("work_mem", "8MB", true) // although the default of min_wal_size is too low now
+}
+
+// The running server may hold memory that the host does not have twice, such as its huge pages.
+func TestTrialAllocatesOnlyForARestart(t *testing.T) {
+	t.Parallel()
+	n, ctx := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), ctxOf(t)
+	n.prepare(t)
+	shared := cluster.Options{"huge_pages": "on", "shared_buffers": "7TB", "wal_buffers": "1MB"}
+	must(t, os.WriteFile(filepath.Join(filepath.Dir(n.ConfigFile), "conf.d", "understudy.every-node.conf"),
+		[]byte("#\nhuge_pages = 'on'\nshared_buffers = '7TB'\nwal_buffers = '1MB'\n"), 0o644))
+	for _, c := range []struct{ name, value, want string }{
+		{"work_mem", "8MB", ""},
+		{"work_mem", "much", "invalid value"},
+		{"max_wal_size", "16", "at least twice"},
+		{"shared_buffers", "6TB", "could not map"},
+		{"autovacuum_max_workers", "5", "could not map"},
+		{"wal_buffers", "", "could not map"},
+	} {
+		settings := shared.With(cluster.Options{c.name: c.value})
+		err := n.Settings.CheckShared(ctx, settings)
+		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s=%s: %v, want %q", c.name, c.value, err, c.want)
+		}
+	}
+	_, err := n.Settings.ApplyShared(ctx, shared.With(cluster.Options{"work_mem": "8MB"}))
+	must(t, err)
 }
 
 // pg_control has more than the cluster's value after ALTER SYSTEM on a primary.
@@ -72,6 +100,41 @@ func TestReportNamesUnreadableFile(t *testing.T) {
 	must(t, os.Mkdir(dir, 0o444))
 	a.wantProblem(t, dir)
 	must(t, os.Remove(dir))
+	database := filepath.Join(a.Instance.DataDir, "base/1")
+	must(t, os.Chmod(database, 0))
+	a.wantProblem(t, `cannot read "`+database)
+	must(t, os.Chmod(database, 0o700))
 	must(t, os.Symlink("missing", dir))
 	a.wantProblem(t, "")
+}
+
+// pg_basebackup skips such a link, and succeeds.
+func TestLinkedDatabaseIsReported(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	base, elsewhere := a.DataDir+"/base", a.DataDir+".disk"
+	must(t, os.RemoveAll(base+"/pgsql_tmp"))
+	must(t, os.Symlink(elsewhere, base+"/pgsql_tmp")) // no copy needs it
+	a.wantProblem(t, "")
+	for _, dir := range []string{base + "/1", base} {
+		must(t, os.Rename(dir, elsewhere))
+		must(t, os.Symlink(elsewhere, dir))
+		must(t, exec.Command("chown", "-h", "--reference", elsewhere, dir).Run())
+		want := `"` + dir + `" is a symbolic link to "` + elsewhere
+		a.wantProblem(t, want)
+		if got := fmt.Sprint(a.Setup.Preflight(ctxOf(t))); !strings.Contains(got, want) {
+			t.Errorf("preflight: %s, want %q", got, want)
+		}
+		if dir != base { // the other disk is not mounted
+			must(t, os.Rename(elsewhere, elsewhere+".away"))
+			a.wantProblem(t, want)
+			must(t, os.Rename(elsewhere+".away", elsewhere))
+		}
+		must(t, os.Remove(dir))
+		if dir != base { // what a clone gets
+			a.wantProblem(t, "lacks the files of database template1")
+		}
+		must(t, os.Rename(elsewhere, dir))
+		a.wantProblem(t, "")
+	}
 }

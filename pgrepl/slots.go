@@ -42,7 +42,7 @@ func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, n
 // because they were in use.
 func (r *Replication) keepSlots(ctx context.Context, want []string, follows bool) (left int, err error) {
 	const others = ourSlots + ` and slot_name <> all($1::text[])`
-	err = r.sessions.pool.with(ctx, func(c *pgx.Conn) error {
+	err = r.sessions.with(ctx, func(c *pgx.Conn) error {
 		var b pgx.Batch
 		b.Queue(`select pg_terminate_backend(active_pid) `+others+` and active`, want)
 		b.Queue(`select pg_drop_replication_slot(slot_name) `+others+` and not active`, want)

@@ -91,5 +91,6 @@ func (s *Setup) Recover(ctx context.Context, own wal.Timeline) (err error) {
 	if err := s.user.remove(filepath.Join(s.cfg.DataDir, standbySignal)); err != nil {
 		return err
 	}
-	return s.singleUser(ctx, "select")
+	_, err = s.singleUser(ctx, "select")
+	return err
 }

@@ -236,12 +236,20 @@ func install(dir string, changes backups.Changes, from stage, keep string, progr
 	return nil
 }
 
-// keepCopy copies a regular file. It keeps the first copy, which a repeated install must not
-// replace.
+// keptLinks is the directory among the copies that has a plain file with the target of each link.
+// Root would follow a real link, and the application chooses where that leads.
+const keptLinks = "symbolic-links"
+
+// keepCopy copies a regular file or a link. It keeps the first copy, which a repeated install must
+// not replace.
 func (in installer) keepCopy(p cluster.FilePath) error {
 	to := filepath.Join(in.keep, string(p))
 	info, err := in.root.Stat(relative(p))
-	if _, copied := os.Lstat(to); tree.IsMissing(err) || err == nil && !info.Mode.IsRegular() || copied == nil {
+	if info.IsSymlink() {
+		to = filepath.Join(in.keep, keptLinks, string(p))
+	}
+	hasContent := info.Mode.IsRegular() || info.IsSymlink()
+	if _, copied := os.Lstat(to); tree.IsMissing(err) || err == nil && !hasContent || copied == nil {
 		return nil
 	}
 	if err = cmp.Or(err, os.MkdirAll(filepath.Dir(to), 0o700)); err != nil {
@@ -251,7 +259,12 @@ func (in installer) keepCopy(p cluster.FilePath) error {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(in.root.CopyTo(temp, relative(p)), temp.Close(), os.Chtimes(temp.Name(), info.ModTime, info.ModTime)); err != nil {
+	if info.IsSymlink() {
+		_, err = temp.WriteString(info.Target)
+	} else {
+		err = in.root.CopyTo(temp, relative(p))
+	}
+	if err := errors.Join(err, temp.Close(), os.Chtimes(temp.Name(), info.ModTime, info.ModTime)); err != nil {
 		return err
 	}
 	return os.Rename(temp.Name(), to)

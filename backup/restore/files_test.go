@@ -91,6 +91,23 @@ func TestFullDiskShowsBeforeTheOutage(t *testing.T) {
 	}
 }
 
+// The application chooses the targets of its links, so root keeps them as plain files.
+func TestLinksAreKeptAsText(t *testing.T) {
+	j := newFilesJob(t, 0)
+	must(t, os.MkdirAll(j.Layout.Root+"/data", 0o755))
+	names := []string{"/data/wanted", "/data/other"} // one is replaced, one is removed
+	for _, name := range names {
+		must(t, os.Symlink("/target"+name, j.Layout.Root+name))
+	}
+	_, err := j.run(t.Context(), append(j.prepare(), step{stepStop, j.stopUnits}, step{stepFiles, j.replaceFiles}))
+	must(t, err)
+	for _, name := range names {
+		if got, err := os.ReadFile(j.kept().Files + "/symbolic-links" + name); string(got) != "/target"+name {
+			t.Errorf("the copy of %s has %q, %v", name, got, err)
+		}
+	}
+}
+
 // A restore removes no ignored file, socket or FIFO, so it cannot replace their directory.
 func TestBlockedNameShowsBeforeTheOutage(t *testing.T) {
 	for name, c := range map[string]struct {

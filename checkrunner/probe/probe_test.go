@@ -22,6 +22,10 @@ func TestHTTP(t *testing.T) {
 	mux.HandleFunc("/login", func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, "Sign in to ", r.Host) })
 	mux.HandleFunc("/error", func(w http.ResponseWriter, _ *http.Request) { http.Error(w, "hunter2", http.StatusInternalServerError) })
 	mux.Handle("/moved", http.RedirectHandler("/login", http.StatusFound))
+	mux.HandleFunc("/who", func(w http.ResponseWriter, r *http.Request) {
+		user, password, _ := r.BasicAuth()
+		fmt.Fprint(w, user, " with ", password)
+	})
 	server := httptest.NewServer(mux)
 	defer server.Close()
 	for _, c := range []struct {
@@ -34,6 +38,8 @@ func TestHTTP(t *testing.T) {
 		{config.Check{URL: server.URL + "/login", Status: 200, Host: "app.example", Text: "to app.example"}, true, "status 200"},
 		{config.Check{URL: server.URL + "/login", Status: 200, Text: "Welcome"}, false, `lacks "Welcome"`},
 		{config.Check{URL: server.URL + "/error", Status: 200}, false, "status 500, want 200"},
+		{config.Check{URL: strings.Replace(server.URL, "//", "//me:hunter2@", 1) + "/who", Status: 200, Text: "me with hunter2"},
+			true, "status 200"},
 		{config.Check{URL: server.URL + "/moved", Status: 200}, false, "status 302, want 200"},
 		{config.Check{URL: server.URL + "/moved", Status: 302}, true, "status 302"},
 		{config.Check{URL: "http://me:hunter2@127.0.0.1:1/?k=hunter2", Status: 200}, false, "connection refused"},

@@ -7,6 +7,7 @@ package alert
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"slices"
@@ -33,6 +34,8 @@ const (
 	// A channel that does not work loses the incidents beyond these limits.
 	maxAge       = 24 * time.Hour
 	maxIncidents = 100
+	// maxNoticesSize is the room for all notices, as JSON. Consul stores a ledger of up to 512 KiB.
+	maxNoticesSize = 256 << 10
 	// remindWarnings is how often a reminder is sent while no alarm is critical.
 	remindWarnings = 24 * time.Hour
 	// passOnAfter is how long after a heal a node leaves its own trouble to the cluster's ledger.
@@ -115,6 +118,7 @@ func (l *Ledger) Advance(in Input) {
 		}
 	}
 	l.remind(in)
+	l.shrink()
 }
 
 // AdvanceLocal brings a node's own ledger up to date. Its alarms are that the node's partition has
@@ -143,6 +147,7 @@ func (l *Ledger) AdvanceLocal(in Input) {
 		}
 	}
 	l.remind(in)
+	l.shrink()
 }
 
 // ownKinds lists the trouble of its own that a node can see without Consul.
@@ -183,10 +188,44 @@ func (l *Ledger) noteTakeOver(in Input) {
 // dropMinorityFailovers drops the takeovers that are still unsent at the heal. They could arrive
 // after the Failover that names the active node.
 func (l *Ledger) dropMinorityFailovers() {
+	l.dropNotices(func(n Notice) bool { return n.Name == Failover && n.Minority })
+}
+
+// shrink drops notices until the rest has room. The alarm whose notices take the most loses its
+// oldest. So a node with ever new trouble does not displace other news.
+func (l *Ledger) shrink() {
+	sizes, byKey, total := map[string]int{}, map[string]int{}, 0 // sizes is by ID
+	var notices []Notice
+	for _, i := range l.Outbox {
+		for _, n := range i.Notices {
+			encoded, _ := json.Marshal(n) // an error also keeps the ledger from being stored
+			notices, sizes[n.ID], total = append(notices, n), len(encoded), total+len(encoded)
+			byKey[n.key()] += len(encoded)
+		}
+	}
+	for total > maxNoticesSize {
+		oldest := slices.MaxFunc(notices, func(a, b Notice) int { return byKey[a.key()] - byKey[b.key()] })
+		isOldest := func(n Notice) bool { return n.ID == oldest.ID }
+		l.dropNotices(isOldest)
+		notices, total = slices.DeleteFunc(notices, isOldest), total-sizes[oldest.ID]
+		byKey[oldest.key()] -= sizes[oldest.ID]
+	}
+}
+
+// key returns the key of the notice's alarm, or "" if it has none.
+func (n Notice) key() string {
+	if n.Alarm == nil {
+		return ""
+	}
+	return n.Alarm.Key()
+}
+
+// dropNotices also drops the incidents that lose all their notices.
+func (l *Ledger) dropNotices(drop func(Notice) bool) {
 	var kept []Incident
 	for _, i := range l.Outbox {
 		isReminder := len(i.Notices) == 0
-		i.Notices = slices.DeleteFunc(i.Notices, func(n Notice) bool { return n.Name == Failover && n.Minority })
+		i.Notices = slices.DeleteFunc(i.Notices, drop)
 		if isReminder || len(i.Notices) > 0 {
 			kept = append(kept, i)
 		}
@@ -281,7 +320,8 @@ func (l *Ledger) noteChanges(in Input) {
 		if c.Epoch <= l.Epoch || c.Epoch > now.Epoch || c.Winner == "" {
 			continue
 		}
-		if i := slices.IndexFunc(in.Nodes, func(n health.Node) bool { return n.Report.Vitals.TookOverIn == l.Epoch }); i >= 0 {
+		tookOver := func(n health.Node) bool { return isManager(n) && n.Report.Vitals.TookOverIn == l.Epoch }
+		if i := slices.IndexFunc(in.Nodes, tookOver); i >= 0 {
 			l.Active = in.Nodes[i].Name
 		}
 		l.add(in, failover(l.Active, c.Winner, c.Epoch))
@@ -310,6 +350,7 @@ func (l *Ledger) belongsToOpenIncident(a health.Alarm) bool {
 // raise raises an alarm that is due, and one that has become worse.
 func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 	before, raised := l.Raised[a.Key()]
+	current := a.Causes
 	if raised && a.Kind == health.CutOff { // its causes exclude each other, so each change is news
 		if len(in.Tracker.lastingCauses(a, nil)) == 0 {
 			return
@@ -319,8 +360,9 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 	}
 	// These hide causes that may still hold: all but the gravest, or the checks of a stopped unit.
 	if a.Kind == health.Backup || a.Kind == health.Application {
-		a.Causes = slices.Compact(slices.Sorted(slices.Values(slices.Concat(a.Causes, before.Causes))))
+		a.Causes = slices.Concat(a.Causes, before.Causes)
 	}
+	a.Causes = limitCauses(a.Causes, current)
 	if !due || raised && !a.IsWorseThan(before) {
 		// Another node sends a change of cut-off that is not due here. This one may send the next.
 		if raised && (due || a.Kind == health.CutOff) && (a.Severity != before.Severity || !slices.Equal(a.Causes, before.Causes)) {
@@ -343,6 +385,18 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 		name = StandbyOffline
 	}
 	l.add(in, about(in, a, Notice{Name: name, Severity: a.Severity, Text: a.Text}))
+}
+
+// limitCauses returns the causes that an alarm has room for, sorted. The current ones get the room
+// first, because one that is left out would be news each time.
+func limitCauses(all, current []string) (kept []string) {
+	for _, c := range slices.Concat(current, all) {
+		if slices.Contains(all, c) {
+			kept = health.AppendCause(kept, c)
+		}
+	}
+	slices.Sort(kept)
+	return kept
 }
 
 func (l *Ledger) clear(in Input, a health.Alarm) {

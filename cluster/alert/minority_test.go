@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/cluster/history"
 )
 
@@ -156,5 +157,17 @@ func TestAnUnsentFailoverEndsWithTheMinority(t *testing.T) {
 				t.Errorf("sent after the heal: %s", n.Text)
 			}
 		}
+	}
+}
+
+func TestOnlyAManagerCanHaveTakenOver(t *testing.T) {
+	for kind, want := range map[cluster.Kind]string{cluster.Manager: "x", cluster.Runner: "a", cluster.Witness: "a"} {
+		w := newWorld()
+		w.active, w.epoch = "b", 2
+		s, x := w.snapshot(), health.Node{Node: cluster.Node{Name: "x", Kind: kind}, Online: true}
+		x.Report.Vitals.TookOverIn = 1
+		s.Nodes = append(s.Nodes, x)
+		w.ledger.Advance(Input{Snapshot: s, Tracker: &w.tracker, Channels: []string{"mail"}})
+		expectHooks(t, []Message{{Events: w.ledger.Outbox[0].Notices}}, "Failover b "+want)
 	}
 }

@@ -38,6 +38,31 @@ func TestClockIsStillAhead(t *testing.T) {
 	}
 }
 
+// b claims a task while its clock is ahead. It loses the task only if its heartbeats stop.
+func TestHeartbeatInTheFuture(t *testing.T) {
+	for _, skew := range []time.Duration{0, 30 * time.Second, 24 * time.Hour} {
+		for _, isAlive := range []bool{true, false} {
+			withHeartbeat := func(at time.Time) State {
+				s, v := trio()
+				s.Note("b", s.Nodes["b"], v, at)
+				s.Change(Files, func(r *Run) { r.Node, r.Seen = "b", at })
+				return s
+			}
+			_, v := trio()
+			earlier, s := withHeartbeat(noon.Add(skew)), withHeartbeat(noon.Add(skew))
+			now := noon.Add(SilentAfter)
+			if isAlive {
+				s = withHeartbeat(now.Add(skew))
+			}
+			s.EndSilent(earlier, now)
+			s.Note("c", s.Nodes["c"], v, now)
+			if s.Nodes["b"].IsAlive(now) != isAlive || s.Claim(Files, "c", v, now) == isAlive {
+				t.Errorf("b is %s ahead, and alive is %t: got %+v and %+v", skew, isAlive, s.Nodes["b"], s.Runs[Files])
+			}
+		}
+	}
+}
+
 // A differential backup would build on the misdated one and succeed, while nothing expires.
 func TestFullBackupInTheFutureIsNoBase(t *testing.T) {
 	_, v := trio()

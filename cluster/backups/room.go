@@ -1,6 +1,7 @@
 package backups
 
 import (
+	"io/fs"
 	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -20,6 +21,9 @@ func (c Changes) RoomNeeded(diskOf map[cluster.FilePath]string, keep string) map
 	}
 	for _, f := range slices.Concat(c.Remove, c.Replace) {
 		add(keep, onDisk(f))
+		if f.Mode.Type() == fs.ModeSymlink { // it has no size, but its copy is a plain file
+			add(keep, blockSize)
+		}
 	}
 	for _, f := range c.Remove {
 		add(diskOf[f.Path], -onDisk(f))

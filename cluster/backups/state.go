@@ -132,6 +132,25 @@ func (r *Run) End(claim Run, result, failure string, now time.Time) {
 // IsAlive reports whether the node's backup-runner runs.
 func (n Node) IsAlive(now time.Time) bool { return now.Sub(n.Seen) < SilentAfter }
 
+// EndSilent ends the runs and the nodes whose heartbeats are dated ahead of now, but have not
+// changed since earlier. The caller must have read earlier at least SilentAfter ago.
+//
+// The date alone proves nothing. A node with a wrong clock may be alive, and two nodes would then
+// take a run from each other until neither completes it.
+func (s *State) EndSilent(earlier State, now time.Time) {
+	for t, run := range s.Runs {
+		if run.Seen.After(now) && run.Seen.Equal(earlier.Runs[t].Seen) {
+			s.Change(t, func(run *Run) { run.Seen = time.Time{} })
+		}
+	}
+	for name, n := range s.Nodes {
+		if n.Seen.After(now) && n.Seen.Equal(earlier.Nodes[name].Seen) {
+			n.Seen = now.Add(-SilentAfter)
+			s.Nodes[name] = n
+		}
+	}
+}
+
 // Schedule returns the schedule of a task.
 func (s State) Schedule(t Task) string {
 	if schedule, ok := s.Schedules[t]; ok {

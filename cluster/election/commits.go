@@ -81,7 +81,7 @@ func (a Answer) WithUnreplayable(received wal.Position) Answer {
 // obstacle if an operator or the option heal gives up those commits, or in sync_mode async.
 func (b Ballot) isBelowFloor(a Answer) bool {
 	exempt := b.isNewlyElected(a.Node) || a.Partition != nil || b.View.SyncMode() == cluster.Async
-	return !exempt && laterFirst(a.Position, b.View.Sync.Floor) > 0
+	return !exempt && laterFirst(a.Position, b.View.Sync.FloorOf(a.Node)) > 0
 }
 
 // lag returns how many bytes of the last active node's WAL a node is known to lack, for sync_mode
@@ -117,12 +117,19 @@ func (b Ballot) publishedLag(a Answer) int64 {
 	if a.Partition != nil && !wasKept {
 		has = min(has, a.Partition.Fork.LSN)
 	}
-	for _, fork := range b.View.Elected.Past {
-		if b.View.Elected.Epoch == set.Epoch && fork.Timeline >= a.Position.Timeline {
-			has = min(has, fork.LSN)
-		}
+	hasFollowed := a.History.Contains(a.Position.Timeline, wal.Position{Timeline: set.Floor.Timeline})
+	if past := b.View.Elected.Past; b.View.Elected.Epoch == set.Epoch && len(past) > 0 && !hasFollowed {
+		has = min(has, a.forkFrom(past))
 	}
 	return int64(max(set.Written, set.Floor.LSN)) - int64(has)
+}
+
+// forkFrom returns where a node's WAL leaves past, an Assignment.Past that is not empty. That lacks
+// the oldest forks. If the node has left it even earlier, the result is an upper bound.
+func (a Answer) forkFrom(past wal.History) wal.LSN {
+	const next = 0 // the timeline after past; no node is on it
+	own := slices.DeleteFunc(slices.Clone(a.History), func(f wal.Fork) bool { return f.Timeline < past[0].Timeline })
+	return cmp.Or(past.Fork(next, own, a.Position).LSN, past[0].LSN)
 }
 
 // missedPromotion reports whether a node has never followed the node that published the sync set.

@@ -61,6 +61,12 @@ func TestMaxLagOnFailover(t *testing.T) {
 		b.Answers[0].Position.LSN = 2 * far
 		b.Answers[0].Partition = &cluster.Partition{Fork: wal.Position{Timeline: 1, LSN: fork}}
 	}
+	// b has left timeline 1 at fork, and has written much. Then a was forced at forcedAt.
+	abandonB := func(b *Ballot, fork, forcedAt wal.LSN) {
+		promoteB(b, fork)
+		b.Answers[0].Position.LSN, b.Answers = 2*far, b.Answers[:1]
+		b.View.Sync.Floor.Timeline, b.View.Elected.Past = 4, wal.History{{Timeline: 1, LSN: forcedAt}}
+	}
 	for name, c := range map[string]struct {
 		change          func(*Ballot)
 		winner, catchUp string
@@ -84,6 +90,24 @@ func TestMaxLagOnFailover(t *testing.T) {
 			b.View.Sync.Floor.Timeline, b.Answers[0].Position.LSN = 2, far+1
 			b.View.Elected = cluster.Assignment{Node: "a", Epoch: 5, Past: wal.History{{Timeline: 1, LSN: 100}}}
 		}, "", ""},
+		"its timeline was abandoned":                   {func(b *Ballot) { abandonB(b, 100, 100) }, "", ""},
+		"its timeline was abandoned, and forked first": {func(b *Ballot) { abandonB(b, 100, far) }, "", ""},
+		"its timeline was abandoned near the position": {func(b *Ballot) { abandonB(b, far-100, far) }, "b", ""},
+		"it served a minority from an abandoned timeline": {func(b *Ballot) {
+			abandonB(b, 100, 100)
+			a := &b.Answers[0]
+			a.Partition = &cluster.Partition{Fork: a.Position}
+			a.History, a.Position.Timeline = append(a.History, wal.Fork(a.Position)), 32
+		}, "", ""},
+		"its timeline forked before the oldest known fork": {func(b *Ballot) {
+			abandonB(b, 100, 100)
+			b.View.Elected.Past = wal.History{{Timeline: 3, LSN: 200}}
+		}, "", ""},
+		"it has more forks than the election has recorded": {func(b *Ballot) {
+			abandonB(b, 100, 100)
+			b.View.Elected.Past = wal.History{{Timeline: 2, LSN: 200}, {Timeline: 3, LSN: far}}
+			b.Answers[0].Position.Timeline, b.Answers[0].History = 3, append(b.Answers[0].History, b.View.Elected.Past[0])
+		}, "b", ""},
 		"a restore has undone the position":       {func(b *Ballot) { promoteB(b, 100); b.View.Info.Restored = 2 }, "b", ""},
 		"the last active node is behind it":       {func(b *Ballot) { b.Answers = []Answer{answerAt("a", 300)} }, "a", ""},
 		"the last active node is not eligible":    {func(b *Ballot) { b.Answers[0] = answerAt("a", far); b.Answers[0].NotReady = "full" }, "", "c from a"},
@@ -160,6 +184,14 @@ var elections = map[string]struct {
 	"an empty sync set: its active node wins": {func(b *Ballot) {
 		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a"}
 		b.Answers = []Answer{answerAt("a", 1)}
+	}, "a", ""},
+	"an empty sync set: its active node has gone back in time": {func(b *Ballot) {
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Floor: wal.Position{Timeline: 1}, Written: 8200}
+		b.Answers = []Answer{answerAt("a", 8000)}
+	}, "", "reverted to a snapshot"},
+	"an empty sync set: its active node has crashed within a record": {func(b *Ballot) {
+		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Floor: wal.Position{Timeline: 1}, Written: 8192}
+		b.Answers = []Answer{answerAt("a", 8000)}
 	}, "a", ""},
 	"async: as far as max_lag_on_failover allows": {func(b *Ballot) {
 		setOption(*b, "", "sync_mode", "async")

@@ -2,6 +2,8 @@ package health
 
 import (
 	"fmt"
+	"maps"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -32,6 +34,10 @@ func Advice(s Snapshot) (advice []Alarm) {
 		if names := r.Settings.PendingRestart; len(names) > 0 {
 			add("Run 'understudy postgres restart'.", "on %s, %s will change only with a restart", n.Name, strings.Join(names, ", "))
 		}
+		if found := differentSettings(n, s.Node(s.Active())); len(found) > 0 {
+			add(`See "Give all managers the same settings" in docs/guides/postgres.md.`,
+				"SQL may behave differently after a failover: %s", strings.Join(found, "; "))
+		}
 	}
 	if voters < 3 {
 		add("Add a witness.", "with %s, the loss of one leaves no majority", cluster.Plural(voters, "voter"))
@@ -52,4 +58,25 @@ func Advice(s Snapshot) (advice []Alarm) {
 		add("Install the same version on all nodes.", "%s", difference)
 	}
 	return advice
+}
+
+// differentSettings describes the settings in which a node differs from the active node. A node of
+// a former version reports none, and neither does one without a running PostgreSQL.
+func differentSettings(n, active Node) (found []string) {
+	own, wanted := n.Report.Settings.Compared, active.Report.Settings.Compared
+	for _, name := range slices.Sorted(maps.Keys(own)) {
+		if value, ok := wanted[name]; ok && normalize(own[name]) != normalize(value) {
+			found = append(found, fmt.Sprintf("%s is '%s' on %s, but '%s' on %s",
+				name, own[name], n.Name, value, active.Name))
+		}
+	}
+	return found
+}
+
+// utcNames matches the names under which hosts commonly have UTC.
+var utcNames = regexp.MustCompile(`^(etc/)?(utc|uct|gmt|universal|zulu)$`)
+
+// normalize removes the common differences in the spelling of a setting's value.
+func normalize(value string) string {
+	return utcNames.ReplaceAllString(strings.ToLower(strings.ReplaceAll(value, " ", "")), "utc")
 }

@@ -48,7 +48,7 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return false
 	case n.Name == "": // it was removed
 		return true
-	case (a.Kind == Application || a.Kind == Disk || a.Kind == Files) && n.lacksResults():
+	case slices.Contains(fromChecks, a.Kind) && n.lacksResults():
 		return false
 	case slices.Contains(fromVitals, a.Kind):
 		return !n.Report.Vitals.At.IsZero()
@@ -100,6 +100,7 @@ func Alarms(s Snapshot) []Alarm {
 			j.offline(n)
 			continue
 		}
+		n.Report.Config, n.Report.Vitals.Disks = limitList(n.Report.Config), limitList(n.Report.Vitals.Disks)
 		j.database(n)
 		j.application(n)
 		j.config(n)
@@ -113,6 +114,9 @@ func Alarms(s Snapshot) []Alarm {
 	return j.alarms
 }
 
+// limitList cuts a list in a report. A forged one can be long enough to take seconds to judge.
+func limitList[T any](list []T) []T { return list[:min(len(list), 1000)] }
+
 // judge collects the alarms of a snapshot.
 type judge struct {
 	Snapshot
@@ -124,11 +128,14 @@ type judge struct {
 // has Causes, it gets the texts of the later ones too. The result is valid until the next call.
 func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
 	const longest = 400 // a node's report may hold any text
-	text := []rune(cluster.OneLine(fmt.Sprintf(format, args...)))
-	a := &Alarm{Kind: kind, Node: node, Severity: severity, Text: string(text[:min(len(text), longest)]), Remedy: remedy}
+	text := fmt.Sprintf("%.*s", longest, cluster.OneLine(fmt.Sprintf(format, args...)))
+	if jsonSize(text) > 2*longest {
+		text = fmt.Sprintf("%.*s", longest/3, text) // a character takes up to six bytes
+	}
+	a := &Alarm{Kind: kind, Node: node, Severity: severity, Text: text, Remedy: remedy}
 	if i := slices.IndexFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }); i >= 0 {
 		first := &j.alarms[i]
-		if len(first.Causes) > 0 && len(first.Text) < 3*longest && !strings.Contains(first.Text, a.Text) {
+		if len(first.Causes) > 0 && jsonSize(first.Text) < 3*longest && !strings.Contains(first.Text, a.Text) {
 			first.Text += "; " + a.Text
 		}
 		return first
@@ -139,12 +146,39 @@ func (j *judge) add(kind Kind, node string, severity Severity, remedy, format st
 
 // addCauses adds to Causes, within limits: a node's report may hold any text.
 func (a *Alarm) addCauses(causes ...string) {
-	const most = 100
-	for _, c := range causes[max(0, len(causes)-most):] {
-		if c = fmt.Sprintf("%.100s", cluster.OneLine(c)); len(a.Causes) < most && !slices.Contains(a.Causes, c) {
-			a.Causes = append(a.Causes, c)
+	for _, c := range slices.Backward(causes[max(0, len(causes)-maxCauses):]) { // the newest first
+		a.Causes = AppendCause(a.Causes, fmt.Sprintf("%.100s", cluster.OneLine(c)))
+	}
+}
+
+// Limits of the causes of one alarm.
+const (
+	maxCauses     = 100
+	maxCausesSize = 4 << 10 // as JSON
+)
+
+// AppendCause appends a cause if it is new, and an alarm has room for it.
+func AppendCause(causes []string, c string) []string {
+	if len(causes) >= maxCauses || slices.Contains(causes, c) || jsonSize(causes...)+jsonSize(c) > maxCausesSize {
+		return causes
+	}
+	return append(causes, c)
+}
+
+// jsonSize returns the room that texts of printable characters take in the ledger of alerts.
+func jsonSize(texts ...string) (size int) {
+	for _, text := range texts {
+		size += len(text)
+		for i := range len(text) {
+			switch text[i] {
+			case '"', '\\':
+				size++
+			case '<', '>', '&':
+				size += 5
+			}
 		}
 	}
+	return size
 }
 
 // details matches the parts of a message that change while its cause stays: counts, and all but the
@@ -319,7 +353,7 @@ func (j *judge) config(n Node) {
 	if !active.Online {
 		active = n
 	}
-	for _, c := range cluster.CompareConfig(own, active.Report.Config, n.Kind == cluster.Manager) {
+	for _, c := range cluster.CompareConfig(own, limitList(active.Report.Config), n.Kind == cluster.Manager) {
 		if c.Reason != "" {
 			j.add(Config, n.Name, Warning, "See 'understudy config status'.", "on %s, %s: %s", n.Name, c.Path, c.Reason).addCauses(c.Path)
 		}
@@ -381,8 +415,12 @@ func (j *judge) files(n Node) {
 	case !n.Kind.RunsApplication():
 	case files.At.IsZero():
 		j.add(Files, n.Name, Warning, "See 'systemctl status understudy-file-sync' there.", "file-sync does not run on %s", n.Name)
+	case files.OldCopy != "" && n.Name == j.active: // the application builds on the old files
+		j.add(Files, n.Name, Critical, remedy, "on %s, %s", n.Name, files.OldCopy)
 	case files.Problem != "":
 		j.add(Files, n.Name, Warning, remedy, "%s cannot sync its files: %s", n.Name, files.Problem)
+	case files.OldCopy != "":
+		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.OldCopy)
 	case lag.Changes > 0 && lag.Age() > maxFilesAge:
 		j.add(Files, n.Name, Warning, remedy, "%s lacks %s", n.Name, lag)
 	case files.Complete == cluster.Unknown && j.active != "":

@@ -71,6 +71,8 @@ var alarmCases = []struct {
 	{"warning files b", func(_ *Snapshot, a, _ *Node) {
 		a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
 	}},
+	{"critical files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.OldCopy = "/data is an old copy" }},
+	{"warning files b", func(_ *Snapshot, _, b *Node) { b.Report.Files.OldCopy = "/data is an old copy" }},
 	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" }},
 	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Failing["files"] = "its marker is missing" }},
 	{"", func(_ *Snapshot, _, b *Node) { // a bulk upload
@@ -169,7 +171,7 @@ func TestEveryCheckRaisesAnAlarm(t *testing.T) {
 		alarms := Alarms(s)
 		s.Nodes[1].Failing[string(check)] = cluster.NoResult
 		if len(alarms) > 0 && alarms[0].Kind != Daemon && s.CanJudge(alarms[0]) {
-			t.Errorf("the alarm for %s clears when check-runner dies; add its kind to CanJudge", check)
+			t.Errorf("the alarm for %s clears when check-runner dies; add its kind to fromChecks in kinds.go", check)
 		}
 	}
 }
@@ -227,6 +229,31 @@ func TestAdvice(t *testing.T) {
 	for _, want := range []string{"with 2 voters", "nobody gets alerts from b", "different versions"} {
 		if !slices.ContainsFunc(Advice(s), func(a Alarm) bool { return strings.Contains(a.Text, want) }) {
 			t.Errorf("%v lacks %q", Advice(s), want)
+		}
+	}
+}
+
+func TestAdviceComparesSettings(t *testing.T) {
+	for _, c := range []struct {
+		name, onA, onB string
+		differs        bool
+	}{
+		{"timezone", "Europe/Berlin", "Etc/UTC", true},
+		{"shared_preload_libraries", "pg_cron", "", true},
+		{"timezone", "UTC", "Etc/UTC", false},
+		{"timezone", "GMT", "Etc/UTC", false},
+		{"datestyle", "iso, mdy", "ISO,MDY", false},
+	} {
+		s := healthy() // the third node reports none, like one of a former version
+		s.Nodes[0].Report.Settings.Compared = cluster.Options{c.name: c.onA}
+		s.Nodes[1].Report.Settings.Compared = cluster.Options{c.name: c.onB}
+		got, want := Advice(s), c.name+" is '"+c.onB+"' on b, but '"+c.onA+"' on a"
+		if c.differs && (len(got) != 1 || !strings.Contains(got[0].Text, want)) || !c.differs && len(got) > 0 {
+			t.Errorf("%v: got %v", c, got)
+		}
+		s.Nodes[0].Report.Settings.Compared = nil
+		if got := Advice(s); len(got) > 0 {
+			t.Errorf("with an active node of a former version: %v", got)
 		}
 	}
 }
@@ -368,6 +395,26 @@ func TestNodesWithOtherConfiguration(t *testing.T) {
 	}
 }
 
+func TestARunnerRaisesAlarmsOnlyAboutItself(t *testing.T) {
+	s := healthy()
+	r := Node{Node: cluster.Node{Name: "r", Kind: cluster.Runner}, Online: true, Report: s.Nodes[1].Report}
+	r.Report.Vitals.CAExpires, r.Report.Vitals.ChannelProblem = now, "any text"
+	s.Nodes, s.View.Nodes["r"] = append(s.Nodes, r), r.Node
+	if got := Alarms(s); len(got) != 1 || got[0].Kind != Channel || got[0].Node != "r" {
+		t.Errorf("the alarms are %v", got)
+	}
+}
+
+// A report of 1 MiB has room for 340,000 paths or disks, and describing each would take seconds.
+func TestLongListsInAReportCostLittle(t *testing.T) {
+	s := healthy()
+	s.Nodes[1].Report.Config = make([]cluster.ConfigStatus, 50_000)
+	s.Nodes[1].Report.Vitals.Disks = make([]cluster.Disk, 50_000)
+	if n := testing.AllocsPerRun(1, func() { Alarms(s) }); n >= 50_000 {
+		t.Errorf("%v allocations", n)
+	}
+}
+
 func TestACheckWithoutAResultBlamesCheckRunner(t *testing.T) {
 	s := healthy()
 	for _, check := range []cluster.Check{cluster.CheckStorage, cluster.CheckServices} {
@@ -402,5 +449,26 @@ func TestRemedyInStrictIsNoJoin(t *testing.T) {
 	}
 	if got := Alarms(s)[0]; got.Kind != Unprotected || strings.Contains(got.Remedy, "join") {
 		t.Errorf("got %+v", got)
+	}
+}
+
+func TestTheReasonSaysThatAStrictWinnerWaitsForAStandby(t *testing.T) {
+	const won = "a is furthest ahead"
+	for _, tc := range []struct {
+		mode    string
+		streams bool
+		want    string
+	}{
+		{"strict", false, won + "; with sync_mode=strict, a waits for a standby before it opens"},
+		{"strict", true, won},
+		{"available", false, won},
+	} {
+		s := healthy()
+		s.View.Info.Options = cluster.Options{"sync_mode": tc.mode}
+		s.View.Elected.Node, s.View.Elected.Reason, s.View.Leader.Ready = "a", won, false
+		s.Nodes[0].Report, s.Nodes[1].Report.Streaming = cluster.Report{State: cluster.Promoting}, tc.streams
+		if got := s.Reason(); got != tc.want {
+			t.Errorf("%+v: got %q", tc, got)
+		}
 	}
 }

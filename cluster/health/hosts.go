@@ -68,7 +68,9 @@ func (j *judge) host(n Node) {
 		}
 	}
 	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
-	j.expiry("", "the cluster's CA", v.CAExpires, "Run 'understudy certs rotate --ca'.")
+	if n.Kind == cluster.Manager {
+		j.expiry("", "the cluster's CA", v.CAExpires, "Run 'understudy certs rotate --ca'.")
+	}
 }
 
 func (j *judge) expiry(node, what string, at time.Time, remedy string) {
@@ -101,6 +103,11 @@ func (j *judge) daemons(n Node) {
 			"%s cannot read Consul, so the next failover may fail", n.Name)
 	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
-		j.add(Channel, "", Warning, "Run 'understudy alerts test' on "+n.Name+".", "%s cannot send alerts: %s", n.Name, problem)
+		about := ""
+		if n.Kind == cluster.Runner { // it must not raise or hide the cluster's alarm
+			about = n.Name
+		}
+		j.add(Channel, about, Warning, "Run 'understudy alerts test' on "+n.Name+".",
+			"%s cannot send alerts: %s", n.Name, problem)
 	}
 }

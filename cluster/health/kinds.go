@@ -54,6 +54,10 @@ const (
 // An alarm without a node depends on the active node's monitor.
 var fromVitals = []Kind{KeptWrites, Disk, Certificate, Backup, BackupDrill, JobsStuck, Channel}
 
+// fromChecks lists the kinds that a node's checks report. They are not cleared while a check has no
+// result.
+var fromChecks = []Kind{Application, Disk, Files}
+
 // Rule describes a kind of trouble.
 type Rule struct {
 	Kind Kind

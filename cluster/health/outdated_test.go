@@ -116,3 +116,15 @@ func TestAMixedStandbyIsNotRecommended(t *testing.T) {
 		}
 	}
 }
+
+// The sync set names a removed node until the other standbys have caught up.
+func TestARemovedNodeIsNoCopy(t *testing.T) {
+	for k, want := range map[int]string{1: "may be on a alone", 2: "on a and on 1 of [b c]"} {
+		s := healthy()
+		s.View.Sync.Members, s.View.Sync.K = []string{"b", "c", "gone"}, k
+		s.View.Removed = map[string]cluster.Tombstone{"gone": {}}
+		if got := s.Safety(); !strings.Contains(got, want) || s.Copies() != k {
+			t.Errorf("k is %d: %d copies, and the safety is %q", k, s.Copies(), got)
+		}
+	}
+}

@@ -98,7 +98,20 @@ func (s Snapshot) Copies() int {
 	if s.CutOff != "" {
 		return 1
 	}
-	return 1 + s.View.Sync.K
+	return 1 + s.remaining().K
+}
+
+// remaining returns the sync set without its removed nodes. It names them until the other standbys
+// have caught up, and each of them may have confirmed a commit.
+func (s Snapshot) remaining() cluster.SyncSet {
+	set := s.View.Sync
+	set.Members = slices.DeleteFunc(slices.Clone(set.Members), func(name string) bool {
+		_, removed := s.View.Removed[name]
+		_, member := s.View.Nodes[name]
+		return removed && !member
+	})
+	set.K = max(0, set.K-(len(s.View.Sync.Members)-len(set.Members)))
+	return set
 }
 
 // Undecided returns why elections have no winner, or "".
@@ -111,11 +124,23 @@ func (s Snapshot) Undecided() string {
 	return ""
 }
 
+// Reason returns why the elected node has won, or why elections have no winner. It adds what keeps
+// a winner in sync_mode strict from opening.
+func (s Snapshot) Reason() string {
+	winner := s.Node(s.View.Elected.Node)
+	reason := s.View.Elected.Reason
+	promoting := s.Active() == "" && winner.Report.State == cluster.Promoting
+	if promoting && s.View.SyncMode() == cluster.Strict && len(s.Standbys()) == 0 {
+		reason += "; with sync_mode=strict, " + winner.Name + " waits for a standby before it opens"
+	}
+	return cmp.Or(s.Undecided(), reason)
+}
+
 // Safety says in one sentence how safe acknowledged commits are.
 func (s Snapshot) Safety() string {
 	alarm, outdated := s.Outdated()
 	settings := s.Node(s.Active()).Report.Settings
-	switch set := s.View.Sync; {
+	switch set := s.remaining(); {
 	case s.CutOff != "":
 		return "AT RISK: this partition is cut off from the majority, and writes here may be lost if the majority also accepts writes: " + s.CutOff
 	case outdated:
@@ -128,6 +153,9 @@ func (s Snapshot) Safety() string {
 		return "AT RISK: with sync_mode=async, a failover can lose the last commits"
 	case set.K > 0:
 		return fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
+	case s.View.Sync.K > 0:
+		return "AT RISK: a standby was removed, so some acknowledged commits may be on " + set.Active +
+			" alone until another has caught up"
 	default:
 		return fmt.Sprintf("AT RISK: acknowledged commits are on %s alone, and no other node is promoted automatically", cmp.Or(set.Active, "-"))
 	}

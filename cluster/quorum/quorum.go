@@ -63,6 +63,15 @@ func Narrow(all cluster.Quorum, published cluster.SyncSet, streaming []string) c
 	return all
 }
 
+// RemovalStopsCommits reports whether commits would wait for missing standbys after the removal of
+// name. working has the active node and the standbys that stream. The removal of any other node
+// makes nothing worse.
+func RemovalStopsCommits(v cluster.View, name string, working []string) bool {
+	left := len(without(working, name)) - 1 // one of them is active then
+	return v.SyncMode() == cluster.Strict && slices.Contains(working, name) &&
+		max(left, 0) < Desired(cluster.Strict, len(v.Managers())-1, nil).K
+}
+
 // IsWorthWaiting reports whether the winner of an epoch should keep waiting for the standbys of
 // want. others are the other managers now. missing has the reports of those standbys that answer
 // and do not have the new timeline yet.

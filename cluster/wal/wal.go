@@ -14,6 +14,12 @@ type LSN uint64
 // String returns PostgreSQL's notation, such as 0/3000060.
 func (l LSN) String() string { return fmt.Sprintf("%X/%X", uint32(l>>32), uint32(l)) }
 
+// IsWithinPage reports whether l is not at the boundary of a WAL page, whatever their size.
+// PostgreSQL flushes whole pages or whole records, so such a flush position is the end of a record.
+func (l LSN) IsWithinPage() bool { return l%minPageSize != 0 }
+
+const minPageSize = 1 << 10
+
 // ParseLSN reads PostgreSQL's notation.
 func ParseLSN(s string) (LSN, error) {
 	hi, lo, ok := strings.Cut(s, "/")

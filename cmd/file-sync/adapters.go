@@ -28,7 +28,7 @@ func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
 		Name:        h.Record.Node.Name,
 		Listen:      net.JoinHostPort(h.Record.Node.Address, strconv.Itoa(config.FileSyncPort)),
 		Certificate: h.Certs.Pair, CAs: h.Certs.Pool, StateDir: h.Layout.FileSync(),
-		Ownership: mayChown(), Logger: h.Log,
+		BootFile: h.Layout.BootID(), Ownership: mayChown(), Logger: h.Log,
 		Runner: h.Record.Node.Kind == cluster.Runner,
 		Term:   func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler()) },
 		Record: func(epoch cluster.Epoch, message string) { journal.Write(cluster.EventFiles, epoch, message, nil) },

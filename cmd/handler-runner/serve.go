@@ -85,10 +85,11 @@ func listen(ctx context.Context, h *node.Host, address string, server api.Server
 	return server.Serve(ctx, l)
 }
 
-// fromMemory answers /status without asking postgres-helper, which strangers must not keep busy.
+// fromMemory answers /status without reading files or asking postgres-helper, because strangers may
+// ask a thousand times a second.
 type fromMemory struct{ *handlerrunner.Handler }
 
-func (n fromMemory) Report(context.Context) cluster.Report { return n.ReportWithoutHistory() }
+func (n fromMemory) Report(context.Context) cluster.Report { return n.Summary() }
 
 // voter adds the API code to a refused claim.
 type voter struct{ *handlerrunner.Handler }

@@ -53,7 +53,7 @@ const caughtUpEvery = 100 * time.Millisecond
 func (a *adapters) endBootWait(ctx context.Context, h *handlerrunner.Handler) error {
 	file := a.host.Layout.BootWaitOver()
 	for failed := false; wait.Sleep(ctx, caughtUpEvery) == nil; {
-		if !connectivity.HasCaughtUp(h.ReportWithoutHistory(), h.View().Sync) {
+		if !connectivity.HasCaughtUp(h.Summary(), h.View().Sync) {
 			continue
 		}
 		err := os.WriteFile(file, nil, 0o600)

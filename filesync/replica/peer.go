@@ -17,9 +17,10 @@ type Peer struct {
 	local       *Replica
 	differences map[string]difference
 	backlog     backlog
-	unannounced set  // nil while disconnected
-	ready       bool // connected, its folder works, and its whole index has arrived
-	compared    bool // it has been ready since it last connected
+	unsent      []*Entry // the result of Unsent; nil after a change
+	unannounced set      // nil while disconnected
+	ready       bool     // connected, its folder works, and its whole index has arrived
+	compared    bool     // it has been ready since it last connected
 }
 
 type difference struct {
@@ -112,6 +113,7 @@ func (p *Peer) localChange(old, e *Entry, now time.Time) {
 }
 
 func (p *Peer) store(name string, d difference) {
+	p.unsent = nil
 	if !d.mine.sameVersion(d.theirs) {
 		p.differences[name] = d
 		return
@@ -172,14 +174,20 @@ func (p *Peer) isPartOfRemoval(old, e *Entry, behind, ahead func(name string) *E
 	return false
 }
 
-// Unsent returns this node's entries that the peer lacks.
-func (p *Peer) Unsent() (list []*Entry) {
+// Unsent returns this node's entries that the peer lacks. Callers share the list, and must not
+// change it. So any number of waits costs only one walk for each change.
+func (p *Peer) Unsent() []*Entry {
+	if p.unsent != nil {
+		return p.unsent
+	}
+	list := []*Entry{}
 	for _, d := range p.differences {
 		if p.lacks(d.theirs, d.mine) {
 			list = append(list, d.mine)
 		}
 	}
-	return list
+	p.unsent = slices.Clip(list)
+	return p.unsent
 }
 
 // OffersFiles reports whether this node can fetch a file from the peer that it lacks.

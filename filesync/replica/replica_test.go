@@ -215,3 +215,19 @@ func TestAFileAfterACrashConflictsWithOneWhoseRemovalWasHeld(t *testing.T) {
 		t.Errorf("version %v replaces %v without a conflict", e.Version, intact.Version)
 	}
 }
+
+// Strangers may start any number of waits.
+func TestUnsentIsListedOnceForEachChange(t *testing.T) {
+	r := activeWithPeer(&Entry{Name: "x"})
+	p := r.Peer("b")
+	for i, name := range []string{"one", "two"} {
+		r.Put(r.Found(name, Content{Data: name}, Application), time.Time{})
+		if got := p.Unsent(); len(got) != i+1 || &got[0] != &p.Unsent()[0] {
+			t.Errorf("after %s: the list %v is wrong, or was made again", name, got)
+		}
+	}
+	p.Receive(r.Get("one"), time.Time{})
+	if got := p.Unsent(); len(got) != 1 || got[0].Name != "two" {
+		t.Errorf("b lacks %v, want two", got)
+	}
+}

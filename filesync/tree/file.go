@@ -105,31 +105,48 @@ func infoOf(s *unix.Stat_t) Info {
 // Create makes a file, a directory or a symbolic link that does not exist yet. fill writes the
 // data of a file. After an error the caller removes the name.
 func (d *Dir) Create(name string, m Meta, fill func(*os.File) error) error {
-	switch {
-	case m.IsSymlink():
+	if m.IsSymlink() {
 		err := d.at("link", name, func(dir int, base string) error { return unix.Symlinkat(m.Target, dir, base) })
 		if err != nil {
 			return err
 		}
 		return d.chownIf(name, m.UID, m.GID, Info.IsSymlink)
-	case m.Mode.IsDir():
-		if err := d.at("mkdir", name, func(dir int, base string) error { return unix.Mkdirat(dir, base, 0o700) }); err != nil {
+	}
+	return d.Beside(name, func(d *Dir) error {
+		foreignACL, err := d.inheritsForeignACL(name, m.UID)
+		if err != nil {
 			return err
 		}
-		return d.setMetaIf(name, m, checkEmpty)
-	}
-	return d.Beside(name, func(d *Dir) error { return d.createFile(name, m, fill) })
+		if !m.Mode.IsDir() {
+			return d.createFile(name, m, fill, foreignACL)
+		}
+		err = d.at("mkdir", name, func(dir int, base string) error { return unix.Mkdirat(dir, base, 0o700) })
+		if err != nil {
+			return err
+		}
+		return d.finishDir(name, m, foreignACL)
+	})
 }
 
-func (d *Dir) createFile(name string, m Meta, fill func(*os.File) error) error {
+func (d *Dir) createFile(name string, m Meta, fill func(*os.File) error, foreignACL bool) error {
 	f, err := d.openFile(name, unix.O_WRONLY|unix.O_CREAT|unix.O_EXCL)
 	if err != nil {
 		return err
 	}
 	if err = fill(f); err == nil {
-		err = setMeta(f, m)
+		err = setMeta(f, m, foreignACL)
 	}
 	return errors.Join(err, f.Close())
+}
+
+// finishDir sets the Meta of a new directory. Another user's directory may have taken its name.
+func (d *Dir) finishDir(name string, m Meta, foreignACL bool) error {
+	return d.withFile(name, m, func(f *os.File, info Info) error {
+		if err := checkEmpty(f); err != nil {
+			return err
+		}
+		return setMeta(f, m, foreignACL || info.UID != self && isForeign(info.UID, m.UID))
+	})
 }
 
 // checkEmpty tells a new directory from one that holds somebody's files.
@@ -145,21 +162,21 @@ func checkEmpty(dir *os.File) error {
 
 // SetMeta changes the owner, mode and time of a file or a directory.
 func (d *Dir) SetMeta(name string, m Meta) error {
-	return d.setMetaIf(name, m, func(*os.File) error { return nil })
+	return d.withFile(name, m, func(f *os.File, info Info) error { return setMeta(f, m, isForeign(info.UID, m.UID)) })
 }
 
 // SetMetaOf is SetMeta for the file that Stat has seen. For any other it returns ErrReplaced.
 func (d *Dir) SetMetaOf(name string, seen Info, m Meta) error {
-	return d.setMetaIf(name, m, func(f *os.File) error {
-		info, err := StatFile(f)
-		if err == nil && !seen.isSameFile(info) {
+	return d.withFile(name, m, func(f *os.File, info Info) error {
+		if !seen.isSameFile(info) {
 			return &fs.PathError{Op: "change", Path: f.Name(), Err: ErrReplaced}
 		}
-		return err
+		return setMeta(f, m, isForeign(info.UID, m.UID))
 	})
 }
 
-func (d *Dir) setMetaIf(name string, m Meta, check func(*os.File) error) error {
+// withFile opens a name, as a directory if m describes one, and calls do.
+func (d *Dir) withFile(name string, m Meta, do func(*os.File, Info) error) error {
 	flags := unix.O_RDONLY
 	if m.Mode.IsDir() {
 		flags = dirFlags
@@ -168,8 +185,9 @@ func (d *Dir) setMetaIf(name string, m Meta, check func(*os.File) error) error {
 	if err != nil {
 		return err
 	}
-	if err = check(f); err == nil {
-		err = setMeta(f, m)
+	info, err := StatFile(f)
+	if err == nil {
+		err = do(f, info)
 	}
 	return errors.Join(err, f.Close())
 }
@@ -191,10 +209,15 @@ func (d *Dir) chownIf(name string, uid, gid int, expected func(Info) bool) error
 		if err := unix.Fstat(fd, &s); err != nil {
 			return err
 		}
-		if !expected(infoOf(&s)) {
+		info := infoOf(&s)
+		if !expected(info) {
 			return ErrReplaced
 		}
-		return unix.Fchownat(fd, "", uid, gid, unix.AT_EMPTY_PATH)
+		err = unix.Fchownat(fd, "", uid, gid, unix.AT_EMPTY_PATH)
+		if err != nil || info.IsSymlink() || !isForeign(info.UID, uid) {
+			return err
+		}
+		return removeACLs(fd, info.Mode.IsDir())
 	})
 }
 
@@ -205,8 +228,14 @@ func (d *Dir) Touch(name string) error {
 	})
 }
 
-func setMeta(f *os.File, m Meta) error {
-	if err := errors.Join(f.Chown(m.UID, m.GID), f.Chmod(m.Mode&Permissions)); err != nil || m.ModTime.IsZero() {
+func setMeta(f *os.File, m Meta, foreignACL bool) error {
+	chowned := f.Chown(m.UID, m.GID)
+	if foreignACL { // before the mode gives it effect
+		if err := removeACLs(int(f.Fd()), m.Mode.IsDir()); err != nil {
+			return &fs.PathError{Op: "change", Path: f.Name(), Err: err}
+		}
+	}
+	if err := errors.Join(chowned, f.Chmod(m.Mode&Permissions)); err != nil || m.ModTime.IsZero() {
 		return err
 	}
 	t, err := unix.TimeToTimespec(m.ModTime)

@@ -77,7 +77,7 @@ func TestAFileThatTakesANameIsNotChanged(t *testing.T) {
 		"change":          d.SetMetaOf("x", seen, meta),
 		"chown":           d.Chown("x", seen, -1, -1),
 		"a new link":      d.chownIf("x", -1, -1, Info.IsSymlink),
-		"a new directory": d.setMetaIf(".", meta, checkEmpty),
+		"a new directory": d.finishDir(".", meta, false),
 	} {
 		if !errors.Is(err, ErrReplaced) {
 			t.Errorf("%s: %v", name, err)

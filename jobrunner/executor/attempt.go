@@ -23,7 +23,7 @@ const (
 	stopTimeout = 10 * time.Second
 	// pipeTimeout is how long a command's children may keep its output open after it has exited.
 	pipeTimeout = time.Second
-	maxChunk    = 1 << 20
+	maxChunk    = 1 << 20 // must fit into maxAttemptAnswer in api
 )
 
 // attempt is one command and its children.

@@ -95,7 +95,9 @@ func (g *gate) verify(r *http.Request, name, secret string) (person, error) {
 		return person{}, errTooManyTries
 	}
 	if password.Matches(user.Hash, secret) {
-		return person{name, user}, nil
+		if now := g.users(r.Context())[name]; now.Hash == user.Hash { // it may have changed during the wait
+			return person{name, now}, nil
+		}
 	}
 	g.failures.ContainsOrAdd(network, rate.NewLimiter(rate.Every(g.failureEvery), maxFailures))
 	tries, _ := g.failures.Get(network)

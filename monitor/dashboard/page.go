@@ -144,6 +144,8 @@ func (p page) files(n health.Node) line {
 	switch lag := p.FilesLag(n); {
 	case files.Problem != "" || files.At.IsZero():
 		l.Text, l.Bad = "sync fails", true
+	case files.OldCopy != "":
+		l.Text, l.Bad = "an old copy", true
 	case files.Unlinked != "":
 		l.Text, l.Bad = "a program's writes are lost", true
 	case files.Sending:

@@ -179,11 +179,16 @@ func TestBusyAddressDoesNotDelayOthers(t *testing.T) {
 	g := newFixture(State{}).gate
 	var arrived, done sync.WaitGroup
 	users := g.users
-	g.users = func(ctx context.Context) map[string]cluster.User { defer arrived.Done(); return users(ctx) }
+	type arrival struct{}
+	g.users = func(ctx context.Context) map[string]cluster.User {
+		defer ctx.Value(arrival{}).(func())()
+		return users(ctx)
+	}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer done.Wait()
 	defer cancel()
 	verify := func(from, name string) error {
+		ctx := context.WithValue(ctx, arrival{}, sync.OnceFunc(arrived.Done))
 		_, err := g.verify((&http.Request{RemoteAddr: from + ":1234"}).WithContext(ctx), name, "right")
 		return err
 	}
@@ -200,6 +205,22 @@ func TestBusyAddressDoesNotDelayOthers(t *testing.T) {
 	}
 	if ahead := served.Load() - before; ahead > requests/4 {
 		t.Errorf("the operator waited for %d requests of one address", ahead)
+	}
+}
+
+// A request can wait long for its turn to hash.
+func TestUserIsReadAgainAfterHashing(t *testing.T) {
+	hash := password.Hash("right")
+	for name, later := range map[string]cluster.User{"removed": {}, "new password": {Hash: "x"}, "viewer": {Hash: hash}} {
+		user := cluster.User{Operator: true, Hash: hash}
+		g := newGate(func(context.Context) map[string]cluster.User {
+			defer func() { user = later }()
+			return map[string]cluster.User{"anna": user}
+		}, slog.New(slog.DiscardHandler))
+		p, err := g.verify(&http.Request{RemoteAddr: "10.0.0.9:1234"}, "anna", "right")
+		if p.Operator || (err == nil) != (later.Hash == hash) {
+			t.Errorf("%s: operator: %t, error: %v", name, p.Operator, err)
+		}
 	}
 }
 

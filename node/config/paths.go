@@ -46,6 +46,9 @@ func (l Layout) Verdict() string { return filepath.Join(l.Run, "verdict.json") }
 // BootWaitOver exists once a manager has caught up since its boot, or an operator has created it.
 func (l Layout) BootWaitOver() string { return filepath.Join(l.Run, "boot-wait-over") }
 
+// BootID is the file by which file-sync tells a boot from a restart.
+func (l Layout) BootID() string { return filepath.Join(l.Run, "boot-id") }
+
 // Files is the file of file-sync's report.
 func (l Layout) Files() string { return filepath.Join(l.Run, "files.json") }
 

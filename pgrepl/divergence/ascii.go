@@ -11,17 +11,21 @@ import (
 	"unicode"
 )
 
-func isASCII(s string) bool {
-	return !strings.ContainsFunc(s, func(r rune) bool { return r > unicode.MaxASCII })
+// needsEscape reports whether a script must not have a character. A control character could steer
+// the terminal. NUL has no escape, so plainText rejects it.
+func needsEscape(r rune) bool {
+	return r > unicode.MaxASCII || unicode.IsControl(r) && r != '\n' && r != '\t' && r != 0
 }
+
+func isPlain(s string) bool { return !strings.ContainsFunc(s, needsEscape) }
 
 // quoted matches what quoteIdent and literal return.
 var quoted = regexp.MustCompile(`(?:U&)?(?:"[^"]*")+|(?: E)?(?:'[^']*')+`)
 
-// toASCII escapes the other characters in the names and values of a statement. A database in
+// toASCII escapes all but plain ASCII in the names and values of a statement. A database in
 // SQL_ASCII knows no Unicode escapes, so it gets the bytes of a value.
 func toASCII(statement string, sqlASCII bool) string {
-	if isASCII(statement) {
+	if isPlain(statement) {
 		return statement
 	}
 	inValue := escapeInValue
@@ -30,7 +34,7 @@ func toASCII(statement string, sqlASCII bool) string {
 	}
 	return quoted.ReplaceAllStringFunc(statement, func(s string) string {
 		switch {
-		case isASCII(s):
+		case isPlain(s):
 			return s
 		case s[0] == '"':
 			return "U&" + escape(strings.ReplaceAll(s, `\`, `\\`), escapeInName)
@@ -44,7 +48,7 @@ func toASCII(statement string, sqlASCII bool) string {
 func escape(s string, as func(rune) string) string {
 	var b strings.Builder
 	for _, r := range s {
-		if r > unicode.MaxASCII {
+		if needsEscape(r) {
 			b.WriteString(as(r))
 		} else {
 			b.WriteRune(r)

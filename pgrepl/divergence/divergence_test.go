@@ -80,6 +80,7 @@ func TestScan(t *testing.T) {
 		"analyze":                    {[]string{catalog("7", "2619"), record("Heap", "7", "0/01000041", "INPLACE off 5, blkref #0: rel 1663/5/1259 blk 0")}, false, false, false},
 		"a schema change":            {[]string{catalog("7", "1255")}, true, false, true},
 		"a schema change in 17":      {[]string{record("Heap2", "7", "0/01000040", "NEW_CID rel: 1663/5/1255, tid: 0/13, cmin: 0, cmax: 1, combo: 1")}, true, false, true},
+		"a drop without a file":      {[]string{record("Heap2", "7", "0/01000040", "NEW_CID rel 1663/5/1259; tid 0/13; cmin: 4294967295, cmax: 1, combo: 4294967295")}, true, false, true},
 		"a truncate":                 {[]string{catalog("7", "1259"), truncate}, true, true, false},
 		"truncate and rename":        {[]string{catalog("7", "1259"), catalog("7", "2608"), truncate}, true, false, true},
 		"a sequence":                 {[]string{record("Sequence", "7", "0/01000040", "LOG rel 1663/5/16396, blkref #0: rel 1663/5/16396 blk 0")}, true, false, false},
@@ -219,6 +220,19 @@ select setval(seqrelid, 42, true) from "public"."it's" s join pg_sequence on seq
 `
 	if text.String() != want {
 		t.Errorf("got\n%s", text.String())
+	}
+}
+
+// PostgreSQL's user can write the summary. Commands choose the export and its changes by the ID.
+func TestTheFolderNamesTheExport(t *testing.T) {
+	const id = "20260101T000000Z-alpha-epoch1"
+	dir := t.TempDir()
+	if err := errors.Join(os.Mkdir(filepath.Join(dir, id), 0o700),
+		os.WriteFile(filepath.Join(dir, id, summaryFile), []byte(`{"id": "forged"}`), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	if s, err := Read(dir, id); err != nil || s.ID != id {
+		t.Errorf("the ID is %q: %v", s.ID, err)
 	}
 }
 

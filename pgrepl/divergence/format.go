@@ -200,6 +200,7 @@ func Read(dir, id string) (Summary, error) {
 	if err := json.Unmarshal(text, &s); err != nil {
 		return s, fmt.Errorf("read divergence %s: %w", id, err)
 	}
+	s.ID = id // PostgreSQL's user can write another into the file
 	return s, nil
 }
 

@@ -43,7 +43,7 @@ func FuzzExport(f *testing.F) {
 		if json.Unmarshal(summary, &s) != nil || WriteSQL(&out, s, bytes.NewReader(changes)) != nil {
 			return
 		}
-		if !harmlessScript.MatchString(out.String()) || !isASCII(out.String()) {
+		if !harmlessScript.MatchString(out.String()) || !isPlain(out.String()) {
 			t.Errorf("psql may find a command in %q", &out)
 		}
 	})

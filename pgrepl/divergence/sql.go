@@ -31,7 +31,7 @@ func writeConnect(w io.Writer, database string) error {
 	switch {
 	case strings.ContainsAny(database, "\n\r"):
 		return fmt.Errorf("psql cannot connect to the database %q; use 'understudy divergence apply'", database)
-	case strings.ContainsAny(database, "=:") || !isASCII(database): // psql would misread the name
+	case strings.ContainsAny(database, "=:") || !isPlain(database): // psql would misread the name
 		target = `-reuse-previous=on "postgresql:///` + strings.ReplaceAll(url.QueryEscape(database), "+", "%20") + `"`
 	}
 	_, err := fmt.Fprintf(w, "\n\\connect %s\n", target)
@@ -108,17 +108,18 @@ func byKey(key []Column) string {
 }
 
 // byImage returns a condition that compares values as text, because some types have no equality.
+// It avoids IS NULL and IS NOT NULL, which test the fields of a composite value.
 func byImage(cols []Column) string {
 	list := make([]string, len(cols))
 	for i, col := range cols {
 		name := quoteIdent(col.Name)
 		switch {
 		case col.Value == nil:
-			list[i] = name + " is null"
+			list[i] = name + " is not distinct from null"
 		case col.Type == "boolean":
 			list[i] = name + " = " + literal(col.Value)
 		default:
-			list[i] = fmt.Sprintf("(%s is not null and format('%%s', %s) = %s)", name, name, literal(col.Value))
+			list[i] = fmt.Sprintf("(%s is distinct from null and format('%%s', %[1]s) = %s)", name, literal(col.Value))
 		}
 	}
 	return strings.Join(list, " and ")
@@ -165,7 +166,7 @@ const scriptAdvice = `-- Run this as the owner of the tables, not as a superuser
 `
 
 // WriteSQL writes an export as a psql script that keeps the original transactions. The script has
-// only ASCII.
+// only printable ASCII, line breaks and tabs.
 func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	if strings.ContainsAny(s.ID+s.Node, "\n\r") {
 		return fmt.Errorf("the export %q of %q is damaged: its name has a line break", s.ID, s.Node)
@@ -219,8 +220,8 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 type plainText struct{ w io.Writer }
 
 func (t plainText) Write(p []byte) (int, error) {
-	if slices.Contains(p, 0) || !isASCII(string(p)) {
-		return 0, errors.New("the export is damaged: it has a NUL byte, or a name that is not ASCII")
+	if slices.Contains(p, 0) || !isPlain(string(p)) {
+		return 0, errors.New("the export is damaged: it has a NUL byte, or a name that is not printable ASCII")
 	}
 	return t.w.Write(p)
 }

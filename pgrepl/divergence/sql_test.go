@@ -41,3 +41,21 @@ func TestScriptWarnsOfWhatItLacks(t *testing.T) {
 		t.Errorf("got %v and the script:\n%s", err, &out)
 	}
 }
+
+// The script goes to root's terminal. Line breaks and tabs in values stay readable.
+func TestScriptHasNoControlCharacters(t *testing.T) {
+	const text = "\x1b[2K\r\x7f"
+	line, _ := json.Marshal(Change{N: 1, Database: "d\x1b", Schema: "s\x7f", Table: text, Op: Insert,
+		New: []Column{col("c", "text", text+"\n\t")}})
+	var out strings.Builder
+	err := WriteSQL(&out, Summary{}, bytes.NewReader(line))
+	for _, want := range []string{`///d%1B"`, `U&"s\007f".U&"\001b[2K\000d\007f"`, `E'\u001b[2K\u000d\u007f` + "\n\t'"} {
+		if err != nil || !strings.Contains(out.String(), want) {
+			t.Errorf("want %s, got %q, %v", want, &out, err)
+		}
+	}
+	out.Reset()
+	if err := WriteSQL(&out, Summary{Node: "\x1b[8m"}, bytes.NewReader(line)); err == nil || out.Len() > 0 {
+		t.Errorf("a forged summary yields %q, %v", &out, err)
+	}
+}

@@ -36,12 +36,28 @@ type Commit struct {
 	own       bool
 
 	usesSequence bool
+	dropsFiles   bool // the files of temporary tables do not count
+	catalogRows  int  // row versions that it added to system tables and did not delete again
 }
 
 // ChangesData reports whether the transaction changed rows, sequences or the schema. Statistics and
 // understudy's own changes do not count.
 func (c Commit) ChangesData() bool {
 	return !c.own && (len(c.data) > 0 || c.usesSequence || c.ChangesSchema())
+}
+
+// CountsInHeal reports whether the transaction changed data, and did more than drop temporary
+// tables. PostgreSQL drops those by itself: when a session ends, and by autovacuum after a
+// promotion. The WAL cannot tell them from other tables that have no file, so an export must use
+// ChangesData.
+func (c Commit) CountsInHeal() bool { return c.ChangesData() && !c.onlyDropsTemporary() }
+
+// onlyDropsTemporary reports whether the transaction's only effect is that tables without a
+// permanent file are gone. Such a drop also updates rows of system tables, but then deletes them.
+func (c Commit) onlyDropsTemporary() bool {
+	return len(c.data) == 0 && !c.usesSequence && !c.dropsFiles && c.catalogRows == 0 &&
+		slices.ContainsFunc(c.catalogs, func(f File) bool { return f.Node == pgClass }) &&
+		!slices.ContainsFunc(c.catalogs, func(f File) bool { return !slices.Contains(tableFiles, f.Node) })
 }
 
 // ChangesRows reports whether the transaction changed rows.
@@ -68,6 +84,14 @@ const pgClass = 1259
 // statistics are the files that ANALYZE writes: pg_statistic and pg_statistic_ext_data, each with
 // its TOAST table.
 var statistics = []uint32{2619, 2840, 3429, 3430}
+
+// tableFiles are the system tables that describe a table: pg_shdepend, pg_type, pg_attribute,
+// pg_class, pg_sequence, pg_attrdef, pg_constraint, pg_depend, pg_description, pg_index,
+// pg_inherits and pg_trigger.
+var tableFiles = []uint32{1214, 1247, 1249, pgClass, 2224, 2604, 2606, 2608, 2609, 2610, 2611, 2620}
+
+// noCommand is InvalidCommandId, as pg_waldump prints it.
+const noCommand = "4294967295"
 
 // Scan collects transactions from the output of pg_waldump. It needs the records of the resource
 // managers Heap, Heap2, Transaction, Sequence, LogicalMessage and Standby.
@@ -262,6 +286,11 @@ func (s *Scan) heap(xid uint32, desc string) error {
 		if ok && !slices.Contains(statistics, f.Node) {
 			c := s.tx(xid)
 			c.catalogs = add(c.catalogs, f)
+			if between(desc, "cmax:", ",") == noCommand { // a new row version
+				c.catalogRows++
+			} else if between(desc, "cmin:", ",") != noCommand { // it deletes one of its own
+				c.catalogRows--
+			}
 		}
 	case "INSERT", "UPDATE", "HOT_UPDATE", "DELETE", "MULTI_INSERT":
 		if ok && f.Node >= firstUser {
@@ -306,7 +335,7 @@ func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 	if err != nil {
 		return fmt.Errorf("read WAL: time of commit %d: %w", xid, err)
 	}
-	c := Commit{XID: xid, LSN: lsn, At: at}
+	c := Commit{XID: xid, LSN: lsn, At: at, dropsFiles: strings.Contains(rest, "; rels:")}
 	wrote := false
 	for _, x := range append([]uint32{xid}, subxacts(rest)...) {
 		c.xids = append(c.xids, x)
@@ -322,6 +351,7 @@ func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 		for _, f := range part.catalogs {
 			c.catalogs = add(c.catalogs, f)
 		}
+		c.catalogRows += part.catalogRows
 		c.usesSequence = c.usesSequence || part.usesSequence
 		c.own, c.truncates = c.own || part.own, c.truncates || part.truncates
 	}
@@ -340,7 +370,7 @@ func (s *Scan) commit(xid uint32, lsn wal.LSN, rest string) error {
 	if !beganInside && !c.own && !c.ChangesRows() {
 		s.Unclear = append(s.Unclear, lsn)
 	}
-	s.MayMissLast = !c.ChangesData() && (s.MayMissLast || !beganInside)
+	s.MayMissLast = !c.CountsInHeal() && (s.MayMissLast || !beganInside)
 	return nil
 }
 
@@ -356,10 +386,10 @@ func (c *Commit) forgetTruncate() {
 	c.catalogs = nil
 }
 
-// Last returns the last transaction that changed data.
+// Last returns the last transaction that counts in a heal.
 func (s *Scan) Last() (Commit, bool) {
 	for _, c := range slices.Backward(s.Commits) {
-		if c.ChangesData() {
+		if c.CountsInHeal() {
 			return c, true
 		}
 	}

@@ -26,6 +26,10 @@ var statements = map[string]string{
 
 	// With enable_nestloop off, the cost of an observation is so high that it would be compiled.
 	"jit": "off",
+
+	// With less, queries need temporary files, which temp_file_limit may forbid. One of pg_rewind
+	// lists every file of the source.
+	"work_mem": "64MB",
 }
 
 // formats holds the settings that make every server print and parse values alike.
@@ -37,9 +41,7 @@ var formats = map[string]string{
 // Parameters returns the startup parameters of a session. Those in own take precedence.
 func Parameters(own map[string]string) map[string]string {
 	all := maps.Clone(statements)
-	// With less, our own queries need temporary files, which temp_file_limit may forbid. Env leaves
-	// it alone: the load of a dump may need more.
-	all["work_mem"] = "4MB"
+	all["work_mem"] = "4MB" // enough for our own queries
 	maps.Copy(all, formats)
 	maps.Copy(all, own)
 	return all
@@ -66,6 +68,6 @@ func Env(except ...string) []string {
 }
 
 // EnvWithMoney is Env with a fixed format of money, for both the dump and the load of a server.
-func EnvWithMoney() []string {
-	return []string{Env()[0] + " -c lc_monetary=" + formats["lc_monetary"]}
+func EnvWithMoney(except ...string) []string {
+	return []string{Env(except...)[0] + " -c lc_monetary=" + formats["lc_monetary"]}
 }

@@ -19,11 +19,9 @@ import (
 
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/dev"
-	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/internal/wait"
-	"github.com/understudy-ha/understudy/node/config"
-	"github.com/understudy-ha/understudy/registry"
 )
 
 // backedUp is a cluster with a repository on a small disk of its own, and a client.
@@ -72,58 +70,7 @@ func TestBackups(t *testing.T) {
 	}
 }
 
-// configureBackups gives all hosts a key, a section backup, and a file under config:. The unit
-// proxy is not part of the application. It copies that file at its start.
-func (g *testCluster) configureBackups(t *testing.T, settings string) {
-	for _, n := range g.nodes {
-		file := config.Paths(n.Root).Config
-		text := fmt.Appendf(valueOf(os.ReadFile(file))(t), "config: [{path: /etc/notes, restart: [proxy]}]\nbackup: {%s}\n", settings)
-		if err := os.WriteFile(file, text, 0o644); err != nil {
-			t.Fatal(err)
-		}
-		script := `cp "$0/` + secretFile + `" "$0/loaded"; exec sleep infinity`
-		if err := dev.Units(n.Root).Add("proxy", procs.Spec{Command: []string{"/bin/sh", "-c", script, n.Root}}); err != nil {
-			t.Fatal(err)
-		}
-		g.writeKey(t, n.Name, backupKey)
-		g.writeSecret(t, n.Name, "first")
-	}
-}
-
-func (g *testCluster) writeKey(t *testing.T, node, key string) {
-	if err := os.WriteFile(filepath.Join(g.dir, node, "etc/understudy/backup.key"), []byte(key+"\n"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-}
-
-// must runs a command that must succeed, and stops the test otherwise.
-func (g *testCluster) must(t *testing.T, node string, args ...string) result {
-	t.Helper()
-	r := g.command(t, node, args...)
-	if r.code != 0 {
-		t.Fatal(r)
-	}
-	return r
-}
-
-func (g *testCluster) backupState(t *testing.T, node string) backups.State {
-	reg := valueOf(g.host(t, node).Registry())(t)
-	defer reg.Close()
-	return valueOf(registry.RetryRead(t.Context(), reg.Backups.Get))(t)
-}
-
 func stamp(at time.Time) string { return at.Format(time.RFC3339Nano) }
-
-// waitDoctor waits until doctor's output has the words.
-func (g *testCluster) waitDoctor(t *testing.T, node string, words ...string) {
-	t.Helper()
-	eventually(t, fmt.Sprintf("doctor says %q", words), func() error {
-		if r := g.command(t, node, "doctor"); !containsAll(r.out, words...) {
-			return errors.New(r.String())
-		}
-		return nil
-	})
-}
 
 func (b backedUp) firstBackup(t *testing.T) {
 	b.waitDoctor(t, "node1", "backups are configured, but not turned on")
@@ -325,6 +272,8 @@ func (b backedUp) loseRepository(t *testing.T) {
 	b.checkExtract(t, "node1", during) // nothing was lost
 
 	b.must(t, "node1", "postgres", "set", "wal_keep_size=32MB", "max_slot_wal_keep_size=64MB")
+	// A copy that has begun would end on the new mount.
+	b.waitUntilArchived(t, before.Active)
 	if err := syscall.Mount("tmpfs", b.repository, "tmpfs", 0, "mode=777"); err != nil { // like a mount point without its disk
 		t.Fatal(err)
 	}
@@ -362,6 +311,17 @@ func (b backedUp) waitForSegment(t *testing.T, active string) {
 	eventually(t, "the standbys have it", func() error {
 		_, err := b.query(t, active, "select 'ok' from pg_stat_replication having bool_and(pg_current_wal_lsn() - flush_lsn < 1e6)")
 		return err
+	})
+}
+
+// waitUntilArchived ends the current segment, and waits until the archiver has copied it.
+func (b backedUp) waitUntilArchived(t *testing.T, active string) {
+	end := valueOf(wal.ParseLSN(valueOf(b.query(t, active, "select pg_switch_wal()::text"))(t)))(t)
+	eventually(t, "the segment is archived", func() error {
+		if archive := b.backupState(t, active).Archive; archive.End.LSN < end {
+			return fmt.Errorf("%+v", archive)
+		}
+		return nil
 	})
 }
 
@@ -423,17 +383,4 @@ func (b backedUp) newCluster(t *testing.T) {
 	b.must(t, "node4", "backup", "create", "--take-over")
 	expect(t, b.command(t, "node1", "backup", "drill"), 1)
 	b.waitCheck(t, "node1", 1, "backups are configured, but not turned on")
-}
-
-// sameFolders compares names, types, modes, owners, times and contents.
-func sameFolders(t *testing.T, got, want string) {
-	t.Helper()
-	describe := func(dir string) string {
-		find := exec.Command("sh", "-c", `find . -name .stfolder -prune -o -type f -printf '%p %m %u:%g %T@\n' -exec sha256sum {} + -o -printf '%p %y %m %u:%g %l\n' | LC_ALL=C sort`)
-		find.Dir = dir
-		return string(valueOf(find.Output())(t))
-	}
-	if a, b := describe(got), describe(want); a != b {
-		t.Errorf("%s has\n%.2000s\nwant\n%.2000s", got, a, b)
-	}
 }

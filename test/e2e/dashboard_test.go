@@ -42,7 +42,7 @@ func openBrowser(t *testing.T) browser {
 	t.Cleanup(func() { closeTab(); end() })
 	defer time.AfterFunc(waitTimeout, end).Stop() // a context with a timeout would close the tab later
 	if err := chromedp.Do(tab, chromedp.EmulateViewport(1120, 800)); err != nil {
-		t.Fatalf("start Chromium: %v; 'make test' installs it", err)
+		t.Fatalf("start Chromium: %v; 'make e2e-monitor' installs it", err)
 	}
 	if err := os.MkdirAll(screenshots, 0o755); err != nil {
 		t.Fatal(err)

@@ -29,6 +29,9 @@ const (
 // underLoad floods both open ports of the active node, while a load balancer and a member keep
 // calling. It logs how long they wait, but fails only if they get a wrong answer or none.
 func (v *portClients) underLoad(t *testing.T) {
+	// The attackers take the nodes' processors, so this is a slow host. There a flood can delay a
+	// renewal until the default lease ends. That is a known limit: see security.md.
+	expect(t, v.g.cluster(t, "node1", "options", "set", "check_ttl_multiplier=3"), 0)
 	before, began := v.g.waitHealthy(t, "node1", 3), time.Now()
 	pid := v.g.node(t, "node1").Pids["handler-runner"]
 	process, err := procfs.NewProc(pid)

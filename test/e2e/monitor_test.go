@@ -32,7 +32,8 @@ const secret = "correct horse battery"
 // TestMonitor runs the scenarios for alerts, metrics, the dashboard and remote commands.
 func TestMonitor(t *testing.T) {
 	t.Parallel()
-	g := startCluster(t, "mon", "127.66.18.11", 3, "--options", "minority_after=3s")
+	// A browser and Prometheus share the processors with the nodes, so this is a slow host.
+	g := startCluster(t, "mon", "127.66.18.11", 3, "--options", "minority_after=3s", "--options", "check_ttl_multiplier=3")
 	g.waitHealthy(t, "node1", 3)
 	w := watched{g, g.addChannels(t)}
 	expect(t, g.withInput(t, nil, secret, "--root", g.dir+"/node1", "users", "set", "anna", "--role", "operator", "--ask-password"), 0, "anna can sign in as operator")

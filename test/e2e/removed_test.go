@@ -50,6 +50,9 @@ func removeMembers(t *testing.T, g *testCluster) {
 
 	// With its old data it is refused. Once emptied, it may join again with another address.
 	expect(t, g.join(t, down, g.token(t, stays), stays), 1, "this host is not empty")
+	if g.node(t, down).Pids["postgres"] != 0 {
+		t.Errorf("the refused join has started the stale database of %s", down)
+	}
 	const moved = "127.40.1.21"
 	g.resetHost(t, down, moved)
 	expect(t, g.cluster(t, down, "join", "--cluster-host-ip", moved, "--cluster-node-name", down, "--token", g.token(t, stays), g.address(t, stays)), 0, down+" is a standby")

@@ -74,7 +74,7 @@ func (b backedUp) killRestore(t *testing.T) {
 	b.waitForWeb(t, false)
 	expect(t, b.cluster(t, on, "maintenance", "off"), 1, "is restoring")
 	expect(t, b.command(t, before.Active, "restore", "--yes", "--at", "latest"), 1, "continue there")
-	b.must(t, on, "restore", "--cancel")
+	expect(t, b.command(t, on, "restore", "--cancel"), 0, "on this host", "still preparing on another manager")
 	b.waitForWeb(t, true)
 
 	eventually(t, "the mistake has arrived", func() error { return b.hasSecret(on, "second") })

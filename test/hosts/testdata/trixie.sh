@@ -4,7 +4,7 @@ export DEBIAN_FRONTEND=noninteractive
 echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/lab
 
 # A server has no tools to build understudy, and each would have to be upgraded.
-apt-get purge --yes --autoremove binutils debootstrap gcc git libc6-dev lintian make rpm systemd-container
+apt-get purge --yes --autoremove binutils debootstrap gcc git libc6-dev make systemd-container
 # The sort order of this locale comes from the C library.
 echo 'en_US.UTF-8 UTF-8' >>/etc/locale.gen
 locale-gen

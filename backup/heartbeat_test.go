@@ -1,0 +1,27 @@
+package backup
+
+import (
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/registry/registrytest"
+)
+
+// b claims a task while its clock is a day ahead, and dies.
+func TestRunOfADeadNodeEndsWhateverItsDate(t *testing.T) {
+	t.Parallel()
+	r := &runner{self: "a", reg: registrytest.Start(t, "127.71.5.97").Client()}
+	_, err := r.reg.Backups.Update(t.Context(), func(s *backups.State) {
+		s.Change(backups.Files, func(run *backups.Run) { run.Node, run.Seen = "b", time.Now().Add(day) })
+	})
+	must(t, err)
+	for _, after := range []time.Duration{0, backups.SilentAfter / 2, backups.SilentAfter} {
+		now := time.Now().Add(after)
+		state, err := r.updateState(t.Context(), now, func(*backups.State) {})
+		must(t, err)
+		if got := state.Runs[backups.Files].IsRunning(now); got != (after < backups.SilentAfter) {
+			t.Errorf("after %s, running is %t", after, got)
+		}
+	}
+}
