@@ -208,6 +208,9 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	if n := len(history); n > 0 {
 		p.LSN = history[n-1].LSN
 	}
+	if err := r.fillEmptyTimelines(ctx, p.Timeline, history); err != nil {
+		r.cfg.Logger.Warn("could not write the segment of a skipped timeline; a standby that lags may be cloned", "error", err)
+	}
 	return p, nil
 }
 

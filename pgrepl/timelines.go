@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -72,6 +75,54 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 		}
 	}
 	return nil
+}
+
+// fillEmptyTimelines writes the one segment of each empty ancestor of a timeline. A walsender reads
+// the last segment of a timeline from the file of the next one. PostgreSQL creates no such file for
+// a placeholder, so a standby that lacks WAL before the fork would have to be cloned.
+func (r *Replication) fillEmptyTimelines(ctx context.Context, timeline wal.Timeline, history wal.History) error {
+	var size int64
+	for i := len(history) - 1; i > 0; i-- {
+		ancestor, child := history[i], timeline
+		timeline = ancestor.Timeline
+		if ancestor.LSN != history[i-1].LSN {
+			continue
+		}
+		if size == 0 {
+			if err := r.sessions.row(ctx, "select pg_size_bytes(current_setting('wal_segment_size'))", nil, &size); err != nil {
+				return err
+			}
+		}
+		if err := r.copyForkSegment(child, ancestor, wal.LSN(size)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// copyForkSegment creates the last segment of a timeline from the first segment of its child, unless
+// a checkpoint has removed that. A hard link would not do: PostgreSQL would recycle both names.
+func (r *Replication) copyForkSegment(child wal.Timeline, parent wal.Fork, size wal.LSN) error {
+	dir := filepath.Join(r.cfg.DataDir, "pg_wal")
+	from := filepath.Join(dir, walFiles{dir, child, size}.name(parent.LSN))
+	to := filepath.Join(dir, walFiles{dir, parent.Timeline, size}.name(parent.LSN))
+	if exists(to) || !exists(from) {
+		return nil
+	}
+	segment := make([]byte, size)
+	err := r.user.Do(func() error {
+		f, err := command.OpenRegular(from, os.O_RDONLY)
+		if err != nil {
+			return err
+		}
+		defer f.Close()
+		_, err = io.ReadFull(f, segment[:parent.LSN%size])
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return r.user.writeFile(to, string(segment), 0o600)
 }
 
 // waitReplayed waits until a detached standby has replayed all its WAL, and returns the position.

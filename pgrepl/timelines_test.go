@@ -109,6 +109,39 @@ func TestFollowSkipped(t *testing.T) {
 	}
 }
 
+// The last skipped timeline has become an ancestor. A standby that lacks WAL before the fork gets it
+// from the promoted node, and so does another from that node's successor.
+func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b, c := newTrio(t, "127.62.1.10")
+	for _, n := range []*node{b, c} {
+		_, err := n.Replication.Detach(ctx)
+		must(t, err)
+	}
+	a.sql(t, "insert into notes values (1000, 'before the fork')")
+	a.Stop(t)
+	a.boot(t)
+	must(t, a.Replication.SkipTimelines(ctx, 2))
+	waitFor(t, "a targets the skipped timeline", func() bool { return strings.Contains(a.Log(t), "new target timeline is") })
+	a.promoteSkipping(t, 2, "node-b")
+	a.sql(t, "insert into notes values (2000, 'after the fork')")
+	const rows = "select count(*)::text from notes"
+	must(t, b.Replication.Follow(ctx, a.upstream()))
+	waitFor(t, "b has both rows", func() bool { return b.query(t, rows) == "102" })
+
+	a.Kill(t)
+	b.promoteSkipping(t, 0, "node-a", "node-c")
+	must(t, c.Replication.Follow(ctx, b.upstream()))
+	waitFor(t, "c has both rows", func() bool { return c.query(t, rows) == "102" })
+
+	// The added segment disturbs neither crash recovery nor a rewind.
+	b.sql(t, "insert into notes values (3000, 'on the successor')")
+	must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
+	a.boot(t)
+	waitFor(t, "a has the successor's row", func() bool { return a.query(t, rows) == "103" })
+}
+
 func TestSkipTimelinesEndsAPauseOfReplay(t *testing.T) {
 	t.Parallel()
 	a, b, _ := newTrio(t, "127.62.9.4")
