@@ -3,7 +3,6 @@ package health
 import (
 	"cmp"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -116,81 +115,6 @@ func Alarms(s Snapshot) []Alarm {
 
 // limitList cuts a list in a report. A forged one can be long enough to take seconds to judge.
 func limitList[T any](list []T) []T { return list[:min(len(list), 1000)] }
-
-// judge collects the alarms of a snapshot.
-type judge struct {
-	Snapshot
-	active string
-	alarms []Alarm
-}
-
-// add returns the first alarm with a key, so callers name the gravest cause first. If that alarm
-// has Causes, it gets the texts of the later ones too. The result is valid until the next call.
-func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
-	const longest = 400 // a node's report may hold any text
-	text := fmt.Sprintf("%.*s", longest, cluster.OneLine(fmt.Sprintf(format, args...)))
-	if jsonSize(text) > 2*longest {
-		text = fmt.Sprintf("%.*s", longest/3, text) // a character takes up to six bytes
-	}
-	a := &Alarm{Kind: kind, Node: node, Severity: severity, Text: text, Remedy: remedy}
-	if i := slices.IndexFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }); i >= 0 {
-		first := &j.alarms[i]
-		if len(first.Causes) > 0 && jsonSize(first.Text) < 3*longest && !strings.Contains(first.Text, a.Text) {
-			first.Text += "; " + a.Text
-		}
-		return first
-	}
-	j.alarms = append(j.alarms, *a)
-	return &j.alarms[len(j.alarms)-1]
-}
-
-// addCauses adds to Causes, within limits: a node's report may hold any text.
-func (a *Alarm) addCauses(causes ...string) {
-	for _, c := range slices.Backward(causes[max(0, len(causes)-maxCauses):]) { // the newest first
-		a.Causes = AppendCause(a.Causes, fmt.Sprintf("%.100s", cluster.OneLine(c)))
-	}
-}
-
-// Limits of the causes of one alarm.
-const (
-	maxCauses     = 100
-	maxCausesSize = 4 << 10 // as JSON
-)
-
-// AppendCause appends a cause if it is new, and an alarm has room for it.
-func AppendCause(causes []string, c string) []string {
-	if len(causes) >= maxCauses || slices.Contains(causes, c) || jsonSize(causes...)+jsonSize(c) > maxCausesSize {
-		return causes
-	}
-	return append(causes, c)
-}
-
-// jsonSize returns the room that texts of printable characters take in the ledger of alerts.
-func jsonSize(texts ...string) (size int) {
-	for _, text := range texts {
-		size += len(text)
-		for i := range len(text) {
-			switch text[i] {
-			case '"', '\\':
-				size++
-			case '<', '>', '&':
-				size += 5
-			}
-		}
-	}
-	return size
-}
-
-// details matches the parts of a message that change while its cause stays: counts, and all but the
-// first clause.
-var details = regexp.MustCompile(`(?s)\d+ files?| ?[:;.(].*`)
-
-func withoutDetails(messages ...string) (causes []string) {
-	for _, m := range messages {
-		causes = append(causes, details.ReplaceAllString(m, ""))
-	}
-	return causes
-}
 
 func (j *judge) offline(n Node) {
 	if n.WrongKey {
@@ -318,14 +242,6 @@ func (j *judge) database(n Node) {
 	if r.CollationsDiffer {
 		j.add(Config, n.Name, Warning, `See "Collations differ" in docs/guides/troubleshooting.md.`, "on %s, %s", n.Name, r.Warning).addCauses("collations")
 	}
-}
-
-// severityOn returns the severity of trouble that users feel only on the active node.
-func (j *judge) severityOn(n Node) Severity {
-	if n.Name == j.active {
-		return Critical
-	}
-	return Warning
 }
 
 func (j *judge) application(n Node) {

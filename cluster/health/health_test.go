@@ -219,45 +219,6 @@ func TestAlarmSaysThatAHealWaitsForThePause(t *testing.T) {
 	}
 }
 
-func TestAdvice(t *testing.T) {
-	s := healthy()
-	if advice := Advice(s); len(advice) > 0 {
-		t.Errorf("for a healthy cluster: %v", advice)
-	}
-	s.Nodes = s.Nodes[:2]
-	s.Nodes[1].Report.Vitals.Channels, s.Nodes[1].Report.Version = nil, "0.3.0"
-	for _, want := range []string{"with 2 voters", "nobody gets alerts from b", "different versions"} {
-		if !slices.ContainsFunc(Advice(s), func(a Alarm) bool { return strings.Contains(a.Text, want) }) {
-			t.Errorf("%v lacks %q", Advice(s), want)
-		}
-	}
-}
-
-func TestAdviceComparesSettings(t *testing.T) {
-	for _, c := range []struct {
-		name, onA, onB string
-		differs        bool
-	}{
-		{"timezone", "Europe/Berlin", "Etc/UTC", true},
-		{"shared_preload_libraries", "pg_cron", "", true},
-		{"timezone", "UTC", "Etc/UTC", false},
-		{"timezone", "GMT", "Etc/UTC", false},
-		{"datestyle", "iso, mdy", "ISO,MDY", false},
-	} {
-		s := healthy() // the third node reports none, like one of a former version
-		s.Nodes[0].Report.Settings.Compared = cluster.Options{c.name: c.onA}
-		s.Nodes[1].Report.Settings.Compared = cluster.Options{c.name: c.onB}
-		got, want := Advice(s), c.name+" is '"+c.onB+"' on b, but '"+c.onA+"' on a"
-		if c.differs && (len(got) != 1 || !strings.Contains(got[0].Text, want)) || !c.differs && len(got) > 0 {
-			t.Errorf("%v: got %v", c, got)
-		}
-		s.Nodes[0].Report.Settings.Compared = nil
-		if got := Advice(s); len(got) > 0 {
-			t.Errorf("with an active node of a former version: %v", got)
-		}
-	}
-}
-
 func TestCommitsThatSkipTheStandbysRaiseAnAlarm(t *testing.T) {
 	s := healthy()
 	s.Nodes[0].Report.Settings.AsyncCommits = "ALTER DATABASE shop RESET synchronous_commit"
