@@ -104,8 +104,9 @@ func (t *Tracker) isGone(a health.Alarm) bool {
 }
 
 // Sender returns the node that sends alerts, as far as this snapshot tells. It prefers a manager
-// that reaches Consul, then a node with channels, then the active node. Nodes may disagree for a
-// moment. An alert is then sent twice, never not at all.
+// that reaches Consul, then a node with channels, then the active node, then a voter: a runner that
+// was taken over would send nothing. Nodes may disagree for a moment. An alert is then sent twice,
+// never not at all.
 func Sender(s health.Snapshot) string {
 	// It holds the lock, so it lives, and cannot see that others would send in its place. It must
 	// come to the same result if it cannot even reach itself.
@@ -128,6 +129,7 @@ func Sender(s health.Snapshot) string {
 			first(isManagerWithConsul, a, b),
 			first(func(n health.Node) bool { return len(n.Report.Vitals.Channels) > 0 }, a, b),
 			first(func(n health.Node) bool { return n.Name == s.Active() }, a, b),
+			first(func(n health.Node) bool { return n.Kind.Votes() }, a, b),
 			strings.Compare(a.Name, b.Name))
 	}).Name
 }
