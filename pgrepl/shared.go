@@ -183,6 +183,10 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 }
 
 func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) error {
+	// A forged name can hold whole lines. An unchanged text would then not mean unchanged settings.
+	if err := checkParameters(settings); err != nil {
+		return err
+	}
 	text := ""
 	for _, name := range slices.Sorted(maps.Keys(settings)) {
 		text += sharedLine(name, settings[name])

@@ -138,3 +138,19 @@ func TestLinkedDatabaseIsReported(t *testing.T) {
 		a.wantProblem(t, "")
 	}
 }
+
+// A witness can write the cluster's settings, and read the report. Two sets of them can give the
+// same file, if a name holds a whole line.
+func TestForgedNameRevealsNoSetting(t *testing.T) {
+	t.Parallel()
+	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), ctxOf(t)
+	must(t, os.WriteFile(filepath.Join(filepath.Dir(n.ConfigFile), "conf.d", "operator.conf"),
+		[]byte("archive_cleanup_command = 'PASSWORD=secret clean'\n"), 0o644))
+	const zone = "a archive_cleanup_command b0" // valid by the rules of POSIX
+	_, err := n.Settings.ApplyShared(ctx, cluster.Options{"log_timezone": zone, "work_mem": "8MB"})
+	must(t, err)
+	report, err := n.Settings.ApplyShared(ctx, cluster.Options{"log_timezone = '" + zone + "'\nwork_mem": "8MB"})
+	if err == nil || len(report.Values) > 0 {
+		t.Errorf("the report has %v, and the error is %v", report.Values, err)
+	}
+}
