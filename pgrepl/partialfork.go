@@ -52,25 +52,28 @@ func (r *Replication) removePartialForks(ctx context.Context) error {
 	return r.user.remove(files...)
 }
 
-// partialForks returns the paths of the partial forks of the timelines after reached.
+// partialForks returns the paths of the partial forks of the timelines after reached. It looks
+// only at timelines that have WAL: each partition leaves dozens of history files without any.
 func (d *DataDir) partialForks(ctx context.Context, reached wal.Timeline) ([]string, error) {
-	histories, err := d.historyFiles()
+	dir := filepath.Join(d.cfg.DataDir, "pg_wal")
+	segments, err := filepath.Glob(filepath.Join(globQuote(dir), strings.Repeat("[0-9A-F]", 24)))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("look for timelines: %w", err)
 	}
 	var partial []string
-	for _, file := range histories {
-		timeline := timelineOf(strings.TrimSuffix(filepath.Base(file), ".history"))
-		if timeline <= reached {
+	for _, segment := range segments { // ordered by timeline
+		timeline := timelineOf(filepath.Base(segment)[:8])
+		if timeline <= reached || !exists(filepath.Join(dir, timeline.HistoryFile())) {
 			continue
 		}
+		reached = timeline
 		history, err := d.History(ctx, timeline)
 		if err != nil {
 			return nil, err
 		}
 		err = d.user.Do(func() error {
-			if name := partialFork(filepath.Dir(file), timeline, history); name != "" {
-				partial = append(partial, filepath.Join(filepath.Dir(file), name))
+			if name := partialFork(dir, timeline, history); name != "" {
+				partial = append(partial, filepath.Join(dir, name))
 			}
 			return nil
 		})

@@ -245,19 +245,16 @@ func (r *Replication) unreachedHistories(ctx context.Context, next Upstream) ([]
 			return above(all, at.Timeline), nil
 		}
 	}
-	var files []string
-	for _, file := range all {
+	for i, file := range slices.Backward(all) {
 		text, err := r.user.ReadFile(file)
 		if err != nil {
 			return nil, fmt.Errorf("look for timelines: %w", err)
 		}
 		if !strings.HasSuffix(string(text), "\t"+skipped+"\n") {
-			files = nil
-			continue
+			return all[i+1:], nil
 		}
-		files = append(files, file)
 	}
-	return files, nil
+	return all, nil
 }
 
 // historyFiles returns the paths of the history files, ordered by their timelines.

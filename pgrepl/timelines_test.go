@@ -142,6 +142,16 @@ func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
 	waitFor(t, "a has the successor's row", func() bool { return a.query(t, rows) == "103" })
 }
 
+// Placeholders add up with each partition, and checking 500 of them delayed a start by seconds.
+func TestPrepareStartReadsNoHistoryWithoutWAL(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.1.111")
+	a.Stop(t)
+	file := filepath.Join(a.Instance.DataDir, "pg_wal", wal.Timeline(9).HistoryFile())
+	must(t, os.WriteFile(file, []byte("reading this is an error\n"), 0o644))
+	must(t, a.Replication.PrepareStart(ctxOf(t)))
+}
+
 func TestSkipTimelinesEndsAPauseOfReplay(t *testing.T) {
 	t.Parallel()
 	a, b, _ := newTrio(t, "127.62.9.4")
