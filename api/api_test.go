@@ -293,6 +293,23 @@ func TestAReportIsLimited(t *testing.T) {
 	}
 }
 
+// An error is printed on an operator's terminal, and a runner chooses its own status line.
+func TestAStatusLineIsNotQuoted(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if conn, _, err := http.NewResponseController(w).Hijack(); err == nil {
+			_, _ = conn.Write([]byte("HTTP/1.1 500 \x1b[2J\r\nContent-Length: 0\r\n\r\n"))
+			conn.Close()
+		}
+	}))
+	defer server.Close()
+	client := api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	port := server.Listener.Addr().(*net.TCPAddr).Port
+	_, err := client.Report(t.Context(), cluster.Node{Name: "r1", Address: "127.0.0.1", Ports: cluster.Ports{API: port}})
+	if err == nil || !strings.HasSuffix(err.Error(), "HTTP 500 Internal Server Error") {
+		t.Errorf("got %q", err)
+	}
+}
+
 // The active node asks runners for their offers, and about their attempts.
 func TestAnswersAboutJobsAreLimited(t *testing.T) {
 	var answer atomic.Pointer[any]

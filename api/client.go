@@ -286,7 +286,7 @@ func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
 	}
 	e := &Error{Status: resp.StatusCode}
 	if err := json.Unmarshal(text, e); err != nil || e.Message == "" {
-		return nil, fmt.Errorf("ask %s: HTTP %s", who, resp.Status)
+		return nil, fmt.Errorf("ask %s: HTTP %d %s", who, resp.StatusCode, http.StatusText(resp.StatusCode))
 	}
 	lines := strings.Split(e.Message, "\n") // it is printed on an operator's terminal
 	for i, line := range lines {

@@ -171,3 +171,27 @@ func TestOnlyAManagerCanHaveTakenOver(t *testing.T) {
 		expectHooks(t, []Message{{Events: w.ledger.Outbox[0].Notices}}, "Failover b "+want)
 	}
 }
+
+// A runner that was taken over can stop the cluster and Consul. It must not keep that a secret by
+// reporting channels through which it sends nothing.
+func TestARunnerCannotSilenceAnOutage(t *testing.T) {
+	for _, kind := range []health.Kind{health.NoConsul, health.CutOff} {
+		w := newWorld()
+		w.offline, w.noConsul = "a", "connection refused"
+		if kind == health.CutOff {
+			w.cut(cluster.Closed)
+		}
+		w.own = func(r *cluster.Report) { r.Vitals.Channels = []string{"mail"} }
+		for range 300 {
+			w.now = w.now.Add(time.Second)
+			s := w.snapshot()
+			runner := health.Node{Node: cluster.Node{Name: "app", Kind: cluster.Runner}, Online: true, Report: s.Node("b").Report}
+			s.Nodes = slices.Insert(s.Nodes, 1, runner)
+			w.tracker.Observe(s)
+			w.local.AdvanceLocal(Input{Snapshot: s, Tracker: &w.tracker, Channels: []string{"mail"}, Repeat: time.Hour})
+		}
+		if got := w.local.Alarms(); len(got) != 1 || got[0].Kind != kind {
+			t.Errorf("the manager has raised %v, want %s", got, kind)
+		}
+	}
+}

@@ -186,7 +186,9 @@ func (j *judge) address() {
 	const remedy = "See 'journalctl -u understudy-address-keeper' on that node."
 	reports := map[string]cluster.AddressReport{}
 	for _, n := range j.Nodes {
-		reports[n.Name] = n.Report.Address
+		if n.Kind == cluster.Manager {
+			reports[n.Name] = n.Report.Address
+		}
 	}
 	all := cluster.SumUpAddress(reports, j.active)
 	for _, n := range j.Nodes {

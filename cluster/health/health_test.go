@@ -360,6 +360,7 @@ func TestARunnerRaisesAlarmsOnlyAboutItself(t *testing.T) {
 	s := healthy()
 	r := Node{Node: cluster.Node{Name: "r", Kind: cluster.Runner}, Online: true, Report: s.Nodes[1].Report}
 	r.Report.Vitals.CAExpires, r.Report.Vitals.ChannelProblem = now, "any text"
+	r.Report.Address.Address = "any text"
 	s.Nodes, s.View.Nodes["r"] = append(s.Nodes, r), r.Node
 	if got := Alarms(s); len(got) != 1 || got[0].Kind != Channel || got[0].Node != "r" {
 		t.Errorf("the alarms are %v", got)
