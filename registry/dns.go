@@ -42,8 +42,8 @@ const (
 const announced = "announced"
 
 // Announce publishes this node's role in Consul's DNS, replacing the previous role. It returns when
-// the servers have it. DNS omits the node unless KeepAnnounced is called within the TTL. Without a
-// Consul leader it changes nothing, and the error wraps ErrUnavailable.
+// Consul's leader has it; the DNS of a follower may lag. DNS omits the node unless KeepAnnounced is
+// called within the TTL. Without a leader it changes nothing, and the error wraps ErrUnavailable.
 func (c *Agent) Announce(ctx context.Context, n cluster.Node, role cluster.Role, ttl time.Duration) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
