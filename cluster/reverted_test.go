@@ -27,6 +27,23 @@ func TestIsRevertedPrimary(t *testing.T) {
 	}
 }
 
+// The positions come from a real server that took commits during pg_switch_wal.
+func TestWALSwitchDoesNotLookLikeARevert(t *testing.T) {
+	const segmentEnd = 0x6000000
+	set := SyncSet{Members: []string{"b"}, K: 1}
+	db := Database{
+		Primary: Yes, Position: wal.Position{Timeline: 2, LSN: 0x5470000},
+		Standbys: []Downstream{{Name: "b", Flushed: 0x50A8000, Replayed: segmentEnd}},
+	}
+	if floor := (wal.Position{Timeline: 2, LSN: set.ReplayedByK(db)}); IsRevertedPrimary(db, floor) {
+		t.Errorf("the floor %s fences the primary at %s", floor, db.Position)
+	}
+	db.Position.LSN = segmentEnd
+	if got := set.ReplayedByK(db); got != segmentEnd {
+		t.Errorf("after the switch, the floor is %s, want %s", got, db.Position.LSN)
+	}
+}
+
 func TestLacksOwnWAL(t *testing.T) {
 	history := wal.History{{Timeline: 2, LSN: 100}, {Timeline: 3, LSN: 200}}
 	for _, c := range []struct {

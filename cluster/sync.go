@@ -88,10 +88,13 @@ func (s SyncSet) Enough(answered []string) bool {
 
 // ReplayedByK returns how far K of the members have replayed, or zero. Unlike a flush position,
 // that is the end of a whole record, so no restart can move a node back behind it.
+//
+// The result never exceeds the primary's position, or that would count as reverted. A standby that
+// replays a WAL switch jumps to the end of the segment, while the primary may still be filling it.
 func (s SyncSet) ReplayedByK(primary Database) wal.LSN {
 	var replayed []wal.LSN
 	for _, d := range primary.Standbys {
-		if slices.Contains(s.Members, d.Name) && d.Flushed <= primary.Position.LSN {
+		if slices.Contains(s.Members, d.Name) && max(d.Flushed, d.Replayed) <= primary.Position.LSN {
 			replayed = append(replayed, d.Replayed)
 		}
 	}
