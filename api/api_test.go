@@ -294,7 +294,7 @@ func TestAReportIsLimited(t *testing.T) {
 }
 
 // An error is printed on an operator's terminal, and a runner chooses its own status line.
-func TestAStatusLineIsNotQuoted(t *testing.T) {
+func TestAStatusLineIsNotPrinted(t *testing.T) {
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if conn, _, err := http.NewResponseController(w).Hijack(); err == nil {
 			_, _ = conn.Write([]byte("HTTP/1.1 500 \x1b[2J\r\nContent-Length: 0\r\n\r\n"))

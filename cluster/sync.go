@@ -89,8 +89,8 @@ func (s SyncSet) Enough(answered []string) bool {
 // ReplayedByK returns how far K of the members have replayed, or zero. Unlike a flush position,
 // that is the end of a whole record, so no restart can move a node back behind it.
 //
-// The result never exceeds the primary's position, or that would count as reverted. A standby that
-// replays a WAL switch jumps to the end of the segment, while the primary may still be filling it.
+// It leaves out a standby that is ahead, because a primary below the floor counts as reverted. A
+// standby that replays a WAL switch jumps to the end of a segment that the primary still fills.
 func (s SyncSet) ReplayedByK(primary Database) wal.LSN {
 	var replayed []wal.LSN
 	for _, d := range primary.Standbys {
