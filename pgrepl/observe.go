@@ -90,7 +90,7 @@ func (m *Monitor) LacksSocket(ctx context.Context) bool {
 // refuse it. A receiver that lives for a second was accepted, and has nothing to receive.
 const unansweredSQL = `w.last_msg_send_time = w.last_msg_receipt_time and w.last_msg_receipt_time > now() - interval '1s'`
 
-// observeSQL reads the end of WAL last, so a standby that reports more has diverged.
+// observeSQL reads the end of WAL last, so a standby that has flushed more has diverged.
 const observeSQL = `select r, (select system_identifier::text from pg_control_system()),
 	case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
 	case when r then coalesce(pg_last_wal_replay_lsn()::text, '') else '' end,

@@ -55,18 +55,24 @@ func (r *Replication) removePartialForks(ctx context.Context) error {
 // partialForks returns the paths of the partial forks of the timelines after reached. It looks
 // only at timelines that have WAL: each partition leaves dozens of history files without any.
 func (d *DataDir) partialForks(ctx context.Context, reached wal.Timeline) ([]string, error) {
+	if reached == 0 { // replay has passed all forks before the last checkpoint
+		if control, err := d.ControlData(ctx); err == nil {
+			reached = control.Timeline
+		}
+	}
 	dir := filepath.Join(d.cfg.DataDir, "pg_wal")
 	segments, err := filepath.Glob(filepath.Join(globQuote(dir), strings.Repeat("[0-9A-F]", 24)))
 	if err != nil {
 		return nil, fmt.Errorf("look for timelines: %w", err)
 	}
 	var partial []string
+	checked := reached
 	for _, segment := range segments { // ordered by timeline
 		timeline := timelineOf(filepath.Base(segment)[:8])
-		if timeline <= reached || !exists(filepath.Join(dir, timeline.HistoryFile())) {
+		if timeline <= checked || !exists(filepath.Join(dir, timeline.HistoryFile())) {
 			continue
 		}
-		reached = timeline
+		checked = timeline
 		history, err := d.History(ctx, timeline)
 		if err != nil {
 			return nil, err

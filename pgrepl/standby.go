@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
@@ -208,7 +209,7 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	if n := len(history); n > 0 {
 		p.LSN = history[n-1].LSN
 	}
-	if err := r.fillEmptyTimelines(ctx, p.Timeline, history); err != nil {
+	if err := r.writePlaceholderSegments(ctx, backups.Branch{Timeline: p.Timeline, History: history}); err != nil {
 		r.cfg.Logger.Warn("could not write the segment of a skipped timeline; a standby that lags may be cloned", "error", err)
 	}
 	return p, nil

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -77,52 +78,53 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 	return nil
 }
 
-// fillEmptyTimelines writes the one segment of each empty ancestor of a timeline. A walsender reads
-// the last segment of a timeline from the file of the next one. PostgreSQL creates no such file for
-// a placeholder, so a standby that lacks WAL before the fork would have to be cloned.
-func (r *Replication) fillEmptyTimelines(ctx context.Context, timeline wal.Timeline, history wal.History) error {
-	var size int64
-	for i := len(history) - 1; i > 0; i-- {
-		ancestor, child := history[i], timeline
-		timeline = ancestor.Timeline
-		if ancestor.LSN != history[i-1].LSN {
+// writePlaceholderSegments gives each placeholder among a branch's ancestors its one segment. A
+// walsender reads the last segment of a timeline from the file of the next one. PostgreSQL creates no
+// such file for a placeholder, so a standby that lacks WAL before the fork would have to be cloned.
+func (r *Replication) writePlaceholderSegments(ctx context.Context, b backups.Branch) error {
+	dir := filepath.Join(r.cfg.DataDir, "pg_wal")
+	for i, fork := range b.History {
+		if isEmpty := i > 0 && fork.LSN == b.History[i-1].LSN; !isEmpty {
 			continue
 		}
-		if size == 0 {
-			if err := r.sessions.row(ctx, "select pg_size_bytes(current_setting('wal_segment_size'))", nil, &size); err != nil {
-				return err
-			}
+		var size int64
+		if err := r.sessions.row(ctx, "select pg_size_bytes(current_setting('wal_segment_size'))", nil, &size); err != nil {
+			return err
 		}
-		if err := r.copyForkSegment(child, ancestor, wal.LSN(size)); err != nil {
+		from := b.SegmentAt(fork.LSN, wal.LSN(size))
+		to := backups.Segment{Timeline: fork.Timeline, Start: from.Start, Size: from.Size}
+		if fork.LSN == to.Start || exists(filepath.Join(dir, to.Name())) || !exists(filepath.Join(dir, from.Name())) {
+			continue
+		}
+		// Several nodes may write this segment, and an archive_command may refuse it the second time.
+		if err := r.user.writeFile(filepath.Join(dir, "archive_status", to.Name()+".done"), "", 0o600); err != nil {
+			return err
+		}
+		if err := r.user.Write(func() error { return copySegment(dir, from, to, fork.LSN) }); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// copyForkSegment creates the last segment of a timeline from the first segment of its child, unless
-// a checkpoint has removed that. A hard link would not do: PostgreSQL would recycle both names.
-func (r *Replication) copyForkSegment(child wal.Timeline, parent wal.Fork, size wal.LSN) error {
-	dir := filepath.Join(r.cfg.DataDir, "pg_wal")
-	from := filepath.Join(dir, walFiles{dir, child, size}.name(parent.LSN))
-	to := filepath.Join(dir, walFiles{dir, parent.Timeline, size}.name(parent.LSN))
-	if exists(to) || !exists(from) {
-		return nil
-	}
-	segment := make([]byte, size)
-	err := r.user.Do(func() error {
-		f, err := command.OpenRegular(from, os.O_RDONLY)
-		if err != nil {
-			return err
-		}
-		defer f.Close()
-		_, err = io.ReadFull(f, segment[:parent.LSN%size])
-		return err
-	})
+// copySegment atomically creates a segment with another one's WAL up to end. A hard link would not
+// do: PostgreSQL would recycle both names.
+func copySegment(dir string, from, to backups.Segment, end wal.LSN) error {
+	source, err := command.OpenRegular(filepath.Join(dir, from.Name()), os.O_RDONLY)
 	if err != nil {
 		return err
 	}
-	return r.user.writeFile(to, string(segment), 0o600)
+	defer source.Close()
+	temp, err := os.CreateTemp(dir, "xlogtemp.*") // PostgreSQL removes these after a crash
+	if err != nil {
+		return err
+	}
+	defer os.Remove(temp.Name())
+	_, err = io.CopyN(temp, source, int64(end-to.Start))
+	if err := errors.Join(err, temp.Truncate(int64(to.Size)), temp.Sync(), temp.Close()); err != nil {
+		return err
+	}
+	return os.Rename(temp.Name(), filepath.Join(dir, to.Name()))
 }
 
 // waitReplayed waits until a detached standby has replayed all its WAL, and returns the position.

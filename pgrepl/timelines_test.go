@@ -120,11 +120,14 @@ func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
 		must(t, err)
 	}
 	a.sql(t, "insert into notes values (1000, 'before the fork')")
-	a.Stop(t)
-	a.boot(t)
+	b.sql(t, "alter system set archive_mode = on") // its promotion renames a segment to *.partial
+	for _, n := range []*node{a, b} {
+		n.Stop(t)
+		n.boot(t)
+	}
 	must(t, a.Replication.SkipTimelines(ctx, 2))
 	waitFor(t, "a targets the skipped timeline", func() bool { return strings.Contains(a.Log(t), "new target timeline is") })
-	a.promoteSkipping(t, 2, "node-b")
+	fork := a.promoteSkipping(t, 2, "node-b")
 	a.sql(t, "insert into notes values (2000, 'after the fork')")
 	const rows = "select count(*)::text from notes"
 	must(t, b.Replication.Follow(ctx, a.upstream()))
@@ -135,20 +138,27 @@ func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
 	must(t, c.Replication.Follow(ctx, b.upstream()))
 	waitFor(t, "c has both rows", func() bool { return c.query(t, rows) == "102" })
 
-	// The added segment disturbs neither crash recovery nor a rewind.
+	// The added segment disturbs neither archive_command, crash recovery nor a rewind.
+	status := fmt.Sprintf("select string_agg(substr(name, 25), ' ') from pg_ls_archive_statusdir() where name like '%08X0%%'", uint32(fork.Timeline-1))
+	if got := b.query(t, status); got != ".done" {
+		t.Errorf("the added segment has the archive status %q", got)
+	}
 	b.sql(t, "insert into notes values (3000, 'on the successor')")
 	must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
 	a.boot(t)
 	waitFor(t, "a has the successor's row", func() bool { return a.query(t, rows) == "103" })
 }
 
-// Placeholders add up with each partition, and checking 500 of them delayed a start by seconds.
-func TestPrepareStartReadsNoHistoryWithoutWAL(t *testing.T) {
+// Timelines add up with each failover and partition, and checking them all delayed a start by seconds.
+func TestPrepareStartIgnoresPastAndEmptyTimelines(t *testing.T) {
 	t.Parallel()
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.1.111")
 	a.Stop(t)
-	file := filepath.Join(a.Instance.DataDir, "pg_wal", wal.Timeline(9).HistoryFile())
-	must(t, os.WriteFile(file, []byte("reading this is an error\n"), 0o644))
+	const ofTheCheckpoint, withoutWAL = 2, 9
+	for _, timeline := range []wal.Timeline{ofTheCheckpoint, withoutWAL} {
+		file := filepath.Join(a.Instance.DataDir, "pg_wal", timeline.HistoryFile())
+		must(t, os.WriteFile(file, []byte("reading this is an error\n"), 0o644))
+	}
 	must(t, a.Replication.PrepareStart(ctxOf(t)))
 }
 
