@@ -332,7 +332,12 @@ func stateOf(unit string, properties map[string]any) (State, error) {
 	if job, _ := properties["Job"].([]any); len(job) > 0 {
 		s.Queued = job[0] != uint32(0)
 	}
-	if since, ok := properties["StateChangeTimestamp"].(uint64); ok && since > 0 {
+	timestamp := "StateChangeTimestamp"
+	// A SysV script's unit stays active when its daemon dies. That must not look like a new start.
+	if s.Sub == "exited" && properties["Type"] == "forking" {
+		timestamp = "ActiveEnterTimestamp"
+	}
+	if since, ok := properties[timestamp].(uint64); ok && since > 0 {
 		s.Since = time.UnixMicro(int64(since))
 	}
 	return s, nil

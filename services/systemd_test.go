@@ -73,6 +73,9 @@ func TestStateOf(t *testing.T) {
 		"no unit file":  {map[string]any{"LoadState": "not-found", "ActiveState": "inactive"}, State{Active: cluster.No, Sub: "not-found"}, ErrUnknownUnit},
 		"file deleted":  {map[string]any{"LoadState": "not-found"}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
 		"never ran":     {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success", false, 0, false}, nil},
+		"the daemon of a SysV script has died": {
+			map[string]any{"Type": "forking", "SubState": "exited", "ActiveEnterTimestamp": uint64(1_600_000_000_000_000)},
+			State{cluster.Yes, "exited", 42, time.Unix(1_600_000_000, 0), "success", false, 0, false}, nil},
 		"a word of a newer systemd": {map[string]any{"ActiveState": "pondering"},
 			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
 	} {
