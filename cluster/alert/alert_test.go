@@ -146,6 +146,14 @@ func TestANewCauseOfARaisedAlarmIsSent(t *testing.T) {
 				r.Config = append(r.Config, cluster.ConfigStatus{Path: path, Problem: "refused"})
 			}
 		}, [3]string{"/etc/a|/etc/b", "/etc/a", "/etc/a|/etc/c"}},
+		"disks": {func(r *cluster.Report, paths []string) {
+			for _, path := range paths {
+				r.Vitals.Disks = append(r.Vitals.Disks, cluster.Disk{Path: path, Free: 5 << 30, Size: 100 << 30})
+			}
+		}, [3]string{"/srv|/home", "/srv", "/srv|/var/lib/postgresql"}},
+		"daemons": {func(r *cluster.Report, down []string) {
+			r.WatcherDown, r.Vitals.HasConsul = true, !slices.Contains(down, "consul")
+		}, [3]string{"watcher", "watcher", "watcher|consul"}},
 		"exports": {func(r *cluster.Report, ids []string) { r.Vitals.KeptWrites = ids }, [3]string{"e1|e2", "e1", "e1|e3"}},
 		"backups": {func(r *cluster.Report, problem []string) { r.Vitals.Backups.Problem = problem[0] },
 			[3]string{"b cannot use the repository: timeout", "b cannot use the repository: no route", "WAL is not archived: no space"}},

@@ -29,9 +29,13 @@ func (j *judge) clocks() {
 	}
 }
 
+// Remedies for a disk.
+const (
+	makeRoom   = "Free some space, or enlarge the disk."
+	freeInodes = "Delete files that you do not need, such as old ones in /var/lib/understudy/file-sync/versions. Check with 'df -i'."
+)
+
 func (j *judge) host(n Node) {
-	const makeRoom = "Free some space, or enlarge the disk."
-	const freeInodes = "Delete files that you do not need, such as old ones in /var/lib/understudy/file-sync/versions. Check with 'df -i'."
 	if output, fails := n.Failure(cluster.CheckStorage); fails {
 		remedy := "Look for errors of the disk with 'journalctl -k' on that node."
 		switch {
@@ -40,7 +44,7 @@ func (j *judge) host(n Node) {
 		case strings.Contains(output, cluster.FullHint), strings.Contains(output, "no space left"):
 			remedy = makeRoom
 		}
-		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output)
+		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output).addCauses("storage")
 	}
 	v := n.Report.Vitals
 	if v.StateLost {
@@ -49,27 +53,40 @@ func (j *judge) host(n Node) {
 			effect = ", so it answers no election"
 		}
 		j.add(Disk, n.Name, Critical, "See \"A host has lost its state\" in docs/guides/troubleshooting.md.",
-			"%s has lost its state in /var/lib/understudy%s", n.Name, effect)
+			"%s has lost its state in /var/lib/understudy%s", n.Name, effect).addCauses("state")
 	}
-	// Only the database's disk causes a failover. For any other, an operator must act.
-	if i := slices.IndexFunc(v.Disks, cluster.Disk.IsFull); i >= 0 && n.Name == j.active {
-		j.add(Disk, n.Name, Critical, makeRoom+" Or hand over to a standby that has room, with 'understudy cluster set-active NAME'.",
-			"the disk of %s is full on the active node %s, so writes can fail: %s free", v.Disks[i].Path, n.Name, cluster.FormatBytes(v.Disks[i].Free))
-	}
-	if i := slices.IndexFunc(v.Disks, cluster.Disk.IsOutOfInodes); i >= 0 && n.Name == j.active {
-		j.add(Disk, n.Name, Critical, freeInodes,
-			"the disk of %s is out of inodes on the active node %s, so writes can fail: %d free", v.Disks[i].Path, n.Name, v.Disks[i].FreeInodes)
-	}
-	for _, d := range v.Disks {
-		if d.IsLow() {
-			j.add(Disk, n.Name, Warning, makeRoom, "%s has only %s free for %s", n.Name, cluster.FormatBytes(d.Free), d.Path)
-		} else if d.IsLowOnInodes() {
-			j.add(Disk, n.Name, Warning, freeInodes, "%s has only %d inodes free for %s", n.Name, d.FreeInodes, d.Path)
-		}
-	}
+	j.disks(n)
 	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
 	if n.Kind == cluster.Manager {
 		j.expiry("", "the cluster's CA", v.CAExpires, "Run 'understudy certs rotate --ca'.")
+	}
+}
+
+// disks is critical only for the active node. Only the database's disk causes a failover. For any
+// other, an operator must act. A full disk has the cause of a low one too, so that some new room is
+// no news.
+func (j *judge) disks(n Node) {
+	var others []cluster.Disk
+	for _, d := range n.Report.Vitals.Disks {
+		switch {
+		case n.Name == j.active && d.IsFull():
+			j.add(Disk, n.Name, Critical, makeRoom+" Or hand over to a standby that has room, with 'understudy cluster set-active NAME'.",
+				"the disk of %s is full on the active node %s, so writes can fail: %s free", d.Path, n.Name, cluster.FormatBytes(d.Free)).
+				addCauses(d.Path, "full "+d.Path)
+		case n.Name == j.active && d.IsOutOfInodes():
+			j.add(Disk, n.Name, Critical, freeInodes,
+				"the disk of %s is out of inodes on the active node %s, so writes can fail: %d free", d.Path, n.Name, d.FreeInodes).
+				addCauses(d.Path, "full "+d.Path)
+		default:
+			others = append(others, d)
+		}
+	}
+	for _, d := range others {
+		if d.IsLow() {
+			j.add(Disk, n.Name, Warning, makeRoom, "%s has only %s free for %s", n.Name, cluster.FormatBytes(d.Free), d.Path).addCauses(d.Path)
+		} else if d.IsLowOnInodes() {
+			j.add(Disk, n.Name, Warning, freeInodes, "%s has only %d inodes free for %s", n.Name, d.FreeInodes, d.Path).addCauses(d.Path)
+		}
 	}
 }
 
@@ -85,12 +102,12 @@ func (j *judge) expiry(node, what string, at time.Time, remedy string) {
 
 func (j *judge) daemons(n Node) {
 	down := func(unit string) {
-		j.add(Daemon, n.Name, Warning, "See 'systemctl status understudy-"+unit+"' there.", "%s does not work on %s", unit, n.Name)
+		j.add(Daemon, n.Name, Warning, "See 'systemctl status understudy-"+unit+"' there.", "%s does not work on %s", unit, n.Name).addCauses(unit)
 	}
-	if _, fails := n.Failing[cluster.SerfHealth]; fails {
+	_, agentDown := n.Failing[cluster.SerfHealth]
+	if agentDown { // then no check has a result, even if check-runner works
 		down("consul")
-	}
-	if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails || n.lacksResults() {
+	} else if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails || n.lacksResults() {
 		down("check-runner")
 	}
 	if n.Report.WatcherDown {
@@ -98,9 +115,9 @@ func (j *judge) daemons(n Node) {
 	}
 	if n.Report.Vitals.At.IsZero() {
 		down("monitor")
-	} else if !n.Report.Vitals.HasConsul && !j.IsStale() {
+	} else if !n.Report.Vitals.HasConsul && !j.IsStale() && !agentDown {
 		j.add(Daemon, n.Name, Warning, "Check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts, and 'journalctl -u understudy-consul' there.",
-			"%s cannot read Consul, so the next failover may fail", n.Name)
+			"%s cannot read Consul, so the next failover may fail", n.Name).addCauses("consul")
 	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
 		about := ""
