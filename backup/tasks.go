@@ -167,6 +167,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if err != nil {
 		return "", err
 	}
+	b.Quiet = t.view.Restore() != nil
 	b.Unmerged = r.isUnmerged(ctx, host, t.active()) // before the wait, which then covers what was merged
 	if err := r.waitForFiles(ctx, host, t.active()); err != nil {
 		return "", err

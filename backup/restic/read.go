@@ -64,6 +64,8 @@ func readTag(b *backups.FileBackup, tag string) {
 		b.Groups[number] = name
 	case "unmerged":
 		b.Unmerged = true
+	case "quiet":
+		b.Quiet = true
 	case "ignored":
 		text, _ := url.QueryUnescape(value)
 		_ = json.Unmarshal([]byte(text), &b.Ignored) // the backup is usable without

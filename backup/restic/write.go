@@ -37,6 +37,9 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 	if b.Unmerged {
 		argv = append(argv, "--tag=unmerged")
 	}
+	if b.Quiet {
+		argv = append(argv, "--tag=quiet")
+	}
 	if len(b.Ignored) > 0 {
 		text, _ := json.Marshal(b.Ignored) // cannot fail for this type
 		// restic splits a tag at commas.

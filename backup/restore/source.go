@@ -195,6 +195,10 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 	if err != nil {
 		return nil, err
 	}
+	// A backup that an operator has requested may have run while the application was still stopping.
+	if p.point.Before.IsExactAt(p.point.At) && !before.HasChangedMeanwhile() {
+		return p.withRevisions(ctx, slices.Clone(before.Files))
+	}
 	after, err := p.list(ctx, p.point.After)
 	if err != nil {
 		return nil, err

@@ -64,12 +64,19 @@ type FileBackup struct {
 	// Unmerged is set if the last files of a former active node may not have arrived yet.
 	Unmerged bool `json:"-"`
 
+	// Quiet is set if a restore had stopped the application, so that no file vanished meanwhile.
+	Quiet bool `json:"-"`
+
 	// Unarchived is set by MarkUnarchived if the WAL archive ends before Position.
 	Unarchived bool `json:"-"`
 
 	// InGap is the result of IsInGap. Only the two backups around a restored time have it.
 	InGap bool `json:"-"`
 }
+
+// IsExactAt reports whether the backup alone has the files of a time. Versions could then only add
+// files that came later with an old mtime.
+func (b FileBackup) IsExactAt(at time.Time) bool { return b.Quiet && !b.Unmerged && b.At.Equal(at) }
 
 // Ignored holds the ignore patterns of each folder that has any. A backup or a snapshot may lack
 // the files that match them.

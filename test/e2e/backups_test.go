@@ -61,6 +61,7 @@ func TestBackups(t *testing.T) {
 		{"a full and a missing repository", b.loseRepository},
 		{"a kill at each step of a restore", b.killRestore},
 		{"a failover during a restore", b.failOverRestore},
+		{"an undo", b.undoRestore},
 		{"damaged backups", b.damage},
 		{"a new cluster from the backup", b.newCluster},
 	} {

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -168,4 +169,36 @@ func (b backedUp) failOverRestore(t *testing.T) {
 	b.waitHealthy(t, second, 3)
 	b.must(t, second, "backup", "create")
 	b.checkCluster(t, at, "node1", "node2", "node3")
+}
+
+// undoRestore has a queue whose entry a restore brings back, and the application then removes again.
+// The standbys keep it as a version, with its old mtime.
+func (b backedUp) undoRestore(t *testing.T) {
+	on, nodes := b.waitHealthy(t, "node1", 3).Active, []string{"node1", "node2", "node3"}
+	deliver := func() {
+		b.waitForFile(t, "queued", "mail", nodes...)
+		if err := os.Remove(b.filePath(t, on, "queued")); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the entry has left every node", func() error {
+			if i := slices.IndexFunc(nodes, func(n string) bool { return exists(b.filePath(t, n, "queued")) }); i >= 0 {
+				return errors.New(nodes[i] + " has it")
+			}
+			return nil
+		})
+	}
+	b.writeFile(t, on, "queued", "mail")
+	b.must(t, on, "backup", "create")
+	at := time.Now()
+	deliver()
+	_, undo, _ := strings.Cut(b.must(t, on, "restore", "--yes", "--at", stamp(at)).out, "To undo this restore, run: understudy ")
+	b.waitHealthy(t, on, 3)
+	deliver()
+
+	t.Log(b.must(t, on, strings.Fields(undo)...))
+	if exists(b.filePath(t, on, "queued")) {
+		t.Error("the undo has added a file that did not exist before the restore")
+	}
+	b.waitHealthy(t, on, 3)
+	b.must(t, on, "backup", "create")
 }
