@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
@@ -307,6 +308,34 @@ func TestAStatusLineIsNotPrinted(t *testing.T) {
 	_, err := client.Report(t.Context(), cluster.Node{Name: "r1", Address: "127.0.0.1", Ports: cluster.Ports{API: port}})
 	if err == nil || !strings.HasSuffix(err.Error(), "HTTP 500 Internal Server Error") {
 		t.Errorf("got %q", err)
+	}
+}
+
+// After the status 101, the body is the bare connection, and no context ends a read of it.
+func TestAnAnswerCannotOutlastItsDeadline(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if conn, _, err := http.NewResponseController(w).Hijack(); err == nil {
+			defer conn.Close()
+			_, _ = conn.Write([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: pgbackrest\r\n\r\n"))
+			<-t.Context().Done()
+		}
+	}))
+	defer server.Close()
+	client := api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	port := server.Listener.Addr().(*net.TCPAddr).Port
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	result := make(chan error, 1)
+	go func() {
+		result <- client.Ping(ctx, cluster.Node{Name: "r1", Address: "127.0.0.1", Ports: cluster.Ports{API: port}})
+	}()
+	select {
+	case err := <-result:
+		if err == nil {
+			t.Error("the call has succeeded")
+		}
+	case <-time.After(10 * time.Second):
+		t.Error("the call has outlasted its deadline")
 	}
 }
 

@@ -276,7 +276,12 @@ func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
 	if err != nil {
 		return nil, fmt.Errorf("ask %s: %w", who, shortError{err})
 	}
-	if resp.StatusCode/100 == 2 || resp.StatusCode == http.StatusSwitchingProtocols {
+	switched := resp.StatusCode == http.StatusSwitchingProtocols
+	if switched && req.Header.Get("Upgrade") == "" { // no context would end a read of this body
+		resp.Body.Close()
+		return nil, fmt.Errorf("ask %s: it has switched to another protocol", who)
+	}
+	if resp.StatusCode/100 == 2 || switched {
 		return resp.Body, nil
 	}
 	defer resp.Body.Close()
