@@ -189,7 +189,7 @@ func (c *Client) Clock(ctx context.Context, address string) (shows time.Time, to
 	began := time.Now()
 	resp, err := c.http.Do(req)
 	if err != nil {
-		return shows, 0, fmt.Errorf("ask %s: %w", address, err)
+		return shows, 0, fmt.Errorf("ask %s: %w", address, shortError{err})
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode == http.StatusNotFound { // the dashboard has the same certificate
@@ -264,10 +264,14 @@ func (c *Client) open(ctx context.Context, url, who string) (io.ReadCloser, erro
 	return c.send(req, who)
 }
 
-// shortError cuts an error's text. That of a handshake can quote an impostor's whole certificate.
+// shortError cleans and cuts an error's text. That of a handshake can quote an impostor's whole
+// certificate.
 type shortError struct{ error }
 
-func (e shortError) Error() string { return logs.Cut(e.error.Error(), 2*logs.Short) } // a URL comes first
+func (e shortError) Error() string {
+	return logs.Cut(cluster.OneLine(e.error.Error()), 2*logs.Short) // a URL comes first
+}
+
 func (e shortError) Unwrap() error { return e.error }
 
 // send returns the body of a 2xx response. Any other status becomes an *Error.

@@ -345,21 +345,44 @@ func TestStrangersCannotFillTheDisk(t *testing.T) {
 }
 
 // The errors of calls go into the log, into reports and into events.
-func TestImpostorCannotMakeErrorsLong(t *testing.T) {
-	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{*hugeCertificate(t)}})
+// startImpostor answers one connection with cert, and returns its port.
+func startImpostor(t *testing.T, cert *tls.Certificate) int {
+	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{*cert}})
 	check(t, err)
-	defer l.Close()
+	t.Cleanup(func() { l.Close() })
 	go func() {
 		if c, err := l.Accept(); err == nil {
 			_, _ = io.Copy(io.Discard, c)
 			c.Close()
 		}
 	}()
-	n := cluster.Node{Name: "n2", Address: "127.0.0.1"}
-	n.Ports.API = l.Addr().(*net.TCPAddr).Port
+	return l.Addr().(*net.TCPAddr).Port
+}
+
+func TestImpostorCannotMakeErrorsLong(t *testing.T) {
+	n := cluster.Node{Name: "n2", Address: "127.0.0.1", Ports: cluster.Ports{API: startImpostor(t, hugeCertificate(t))}}
+	ofMember := clientOf(t, issueNodeCerts(t, newCA(t), "n1", "127.0.0.1")).Ping(t.Context(), n)
+	found := fmt.Sprint("127.0.0.1:", startImpostor(t, hugeCertificate(t))) // as by multicast DNS
+	_, _, ofJoin := api.NewClient(certs.ClockTLS("pin", "127.0.0.1")).Clock(t.Context(), found)
+	for _, err := range []error{ofMember, ofJoin} {
+		if text := fmt.Sprint(err); len(text) > 1<<10 || !strings.Contains(text, "cannot parse URI") {
+			t.Errorf("the error has %d bytes: %.300s", len(text), text)
+		}
+	}
+}
+
+// A witness is verified by its name. The error lists the names that the certificate has instead.
+func TestImpostorCannotSteerATerminal(t *testing.T) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	check(t, err)
+	cert := &x509.Certificate{DNSNames: []string{"\x1b[2J\nforged"}, NotAfter: time.Now().Add(time.Hour)}
+	der, err := x509.CreateCertificate(rand.Reader, cert, cert, key.Public(), key)
+	check(t, err)
+	n := cluster.Node{Name: "w", Kind: cluster.Witness, Address: "127.0.0.1"}
+	n.Ports.API = startImpostor(t, &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
 	err = clientOf(t, issueNodeCerts(t, newCA(t), "n1", "127.0.0.1")).Ping(t.Context(), n)
-	if text := fmt.Sprint(err); len(text) > 1<<10 || !strings.Contains(text, "cannot parse URI") {
-		t.Errorf("the error has %d bytes: %.300s", len(text), text)
+	if text := fmt.Sprint(err); strings.ContainsAny(text, "\x1b\n") || !strings.Contains(text, "forged") {
+		t.Errorf("got %q", text)
 	}
 }
 
