@@ -3,11 +3,14 @@ package address
 import (
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/mdlayher/arp"
 	"github.com/mdlayher/ndp"
+	"github.com/mdlayher/packet"
 	"golang.org/x/net/icmp"
 
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -30,9 +33,9 @@ func (h *host) forge(hopLimit int) {
 		for i := 0; wait.Sleep(h.t.Context(), time.Millisecond) == nil; i++ {
 			mac := &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: net.HardwareAddr{2, 0, 0, 0, byte(i >> 8), byte(i)}}
 			m := &ndp.NeighborAdvertisement{TargetAddress: h.address.Addr(), Options: []ndp.Option{mac}}
-			packet, err := ndp.MarshalMessage(m)
+			message, err := ndp.MarshalMessage(m)
 			if err == nil {
-				_, err = conn.WriteTo(packet, &net.IPAddr{IP: h.own.AsSlice()})
+				_, err = conn.WriteTo(message, &net.IPAddr{IP: h.own.AsSlice()})
 			}
 			if err != nil {
 				h.t.Error(err)
@@ -68,6 +71,35 @@ func TestAnswerOnAnotherInterfaceIsIgnored(t *testing.T) {
 	})
 	run(t, "ip route add %s via fe80::1 dev %sx", a.own, a.bridge)
 	a.forge(ndp.HopLimit)
+	a.takesAddressAtOnce()
+}
+
+// A host's port may carry tagged VLANs beside the cluster's untagged network.
+func TestAnswerFromAnotherVLANIsIgnored(t *testing.T) {
+	t.Parallel()
+	a := newNetwork(t, "10.0.%d.%%d/24").addHost("a", 1)
+	port, err := net.InterfaceByName(a.bridge + a.name)
+	must(t, err)
+	conn, err := packet.Listen(port, packet.Raw, 0, nil)
+	must(t, err)
+	everybody, stranger := net.HardwareAddr{255, 255, 255, 255, 255, 255}, net.HardwareAddr{2, 0, 0, 0, 0, 1}
+	claim, err := arp.NewPacket(arp.OperationRequest, stranger, a.address.Addr(), everybody, a.address.Addr())
+	must(t, err)
+	payload, err := claim.MarshalBinary()
+	must(t, err)
+	const inVLAN20, typeARP = "\x81\x00\x00\x14", "\x08\x06"
+	frame := slices.Concat(everybody, stranger, []byte(inVLAN20+typeARP), payload)
+	var running sync.WaitGroup
+	running.Go(func() {
+		defer conn.Close()
+		for wait.Sleep(t.Context(), time.Millisecond) == nil {
+			if _, err := conn.WriteTo(frame, &packet.Addr{HardwareAddr: everybody}); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	})
+	t.Cleanup(running.Wait)
 	a.takesAddressAtOnce()
 }
 

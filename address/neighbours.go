@@ -13,7 +13,10 @@ import (
 
 	"github.com/mdlayher/arp"
 	"github.com/mdlayher/ndp"
+	"github.com/mdlayher/packet"
+	"golang.org/x/net/bpf"
 	"golang.org/x/net/ipv6"
+	"golang.org/x/sys/unix"
 )
 
 // A probe for a free address asks several times, in case a packet is lost. It is much shorter than
@@ -44,7 +47,7 @@ func (n networkInterface) withNeighbours(do func(neighbours) error) error {
 	var conn neighbours
 	if n.address.Is4() {
 		c := arpConn{mac: ifi.HardwareAddr, address: n.address}
-		c.Client, err = arp.Dial(ifi)
+		c.Client, err = listenARP(ifi)
 		conn = c
 	} else {
 		c := ndpConn{index: ifi.Index, mac: ifi.HardwareAddr, address: n.address}
@@ -111,6 +114,31 @@ type arpConn struct {
 	*arp.Client
 	mac     net.HardwareAddr
 	address netip.Addr
+}
+
+// listenARP opens a socket that ignores the VLANs on top of ifi. Linux passes their packets on
+// without the tag: as those of the VLAN's interface, or else as meant for another host.
+func listenARP(ifi *net.Interface) (*arp.Client, error) {
+	filter, err := bpf.Assemble([]bpf.Instruction{
+		bpf.LoadExtension{Num: bpf.ExtInterfaceIndex},
+		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: uint32(ifi.Index), SkipTrue: 3},
+		bpf.LoadExtension{Num: bpf.ExtType},
+		bpf.JumpIf{Cond: bpf.JumpEqual, Val: unix.PACKET_OTHERHOST, SkipTrue: 1},
+		bpf.RetConstant{Val: 1500}, // bytes to keep
+		bpf.RetConstant{Val: 0},
+	})
+	if err != nil {
+		return nil, err
+	}
+	conn, err := packet.Listen(ifi, packet.Raw, unix.ETH_P_ARP, &packet.Config{Filter: filter})
+	if err != nil {
+		return nil, err
+	}
+	client, err := arp.New(ifi, conn)
+	if err != nil {
+		conn.Close()
+	}
+	return client, err
 }
 
 // ask sends an ARP probe. It has no sender address, so it changes no host's cache.
