@@ -3,6 +3,7 @@ package cli
 import (
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -175,17 +176,24 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 
 // setChecks fills in the health columns from Consul's checks.
 func (row *nodeRow) setChecks(health map[string]registry.CheckState) {
+	health = expireChecks(health)
 	for _, col := range columns {
-		checks := col.checksOn(row.Kind)
-		if len(checks) == 0 {
-			continue
-		}
-		row.Checks[col.name] = sumUp(health, checks)
-		if !health[cluster.SerfHealth].OK {
-			// The node's own agent expires its TTL checks, so they are stale while it is down.
-			row.Checks[col.name] = "FAIL"
+		if checks := col.checksOn(row.Kind); len(checks) > 0 {
+			row.Checks[col.name] = sumUp(health, checks)
 		}
 	}
+}
+
+// expireChecks returns a node's checks, which all fail if Consul does not hear from it. Only the
+// node's own agent expires them, so Consul's servers keep the last results while it is down.
+func expireChecks(health map[string]registry.CheckState) map[string]registry.CheckState {
+	current := maps.Clone(health)
+	for name, state := range health {
+		if state.OK && !health[cluster.SerfHealth].OK {
+			current[name] = registry.CheckState{Output: cluster.NoResult + " while Consul does not hear from the node"}
+		}
+	}
+	return current
 }
 
 // sumUp returns OK if all checks pass, and FAIL if one fails or is missing.
@@ -203,8 +211,11 @@ func getNode(c *urfave.Context, m *member, args []string) error {
 	if err != nil {
 		return err
 	}
-	rows, health := o.rows, o.health
-	name := args[0]
+	return showNode(c, o, args[0])
+}
+
+func showNode(c *urfave.Context, o overview, name string) error {
+	rows, health := o.rows, expireChecks(o.health[name])
 	i := slices.IndexFunc(rows, func(r nodeRow) bool { return r.Name == name })
 	if i < 0 {
 		return unknownNode(name)
@@ -212,22 +223,21 @@ func getNode(c *urfave.Context, m *member, args []string) error {
 	full := struct {
 		nodeRow
 		Outputs map[string]registry.CheckState `json:"check_outputs"`
-	}{rows[i], health[name]}
+	}{rows[i], health}
 	return show(c, full, func(w io.Writer) {
 		printNodes(w, rows[i:i+1])
 		var checks, options [][]string
 		for _, col := range columns {
 			for _, check := range col.checksOn(rows[i].Kind) {
-				state := health[name][check]
-				verdict := "FAIL"
-				if state.OK {
-					verdict = "OK"
-				}
-				checks = append(checks, []string{check, verdict, state.Output})
+				checks = append(checks, []string{check, sumUp(health, []string{check}), health[check].Output})
 			}
 		}
 		fmt.Fprintln(w)
-		table(w, "CHECK RESULT OUTPUT", checks)
+		if o.cutOff == "" {
+			table(w, "CHECK RESULT OUTPUT", checks)
+		} else {
+			fmt.Fprintf(w, "%s is cut off from the majority, and cannot read the checks in Consul: %s.\n", o.snapshot.Self, o.cutOff)
+		}
 		printAppChecks(w, rows[i].AppChecks)
 		for _, o := range cluster.KnownOptions() {
 			options = append(options, []string{o.Name, orDash(rows[i].Options.Get(o.Name))})

@@ -1,9 +1,12 @@
 package cli
 
 import (
+	"flag"
 	"slices"
 	"strings"
 	"testing"
+
+	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/health"
@@ -39,6 +42,28 @@ func TestColumnsOfEachKind(t *testing.T) {
 			if i := slices.Index(headings, heading); i < 0 || values[i] != value {
 				t.Errorf("%s: want %s below %s, got\n%s", kind, value, heading, &out)
 			}
+		}
+	}
+}
+
+func TestNodesGetShowsOnlyCurrentResults(t *testing.T) {
+	checks := func(alive bool) map[string]map[string]registry.CheckState {
+		return map[string]map[string]registry.CheckState{"a": {cluster.SerfHealth: {OK: alive}, "files": {OK: true, Output: "in sync"}}}
+	}
+	for _, tc := range []struct {
+		o         overview
+		want, not string
+	}{
+		{overview{health: checks(true)}, "files OK in sync", "cut off"},
+		{overview{health: checks(false)}, "files FAIL no result", "OK"},
+		{overview{cutOff: "alone"}, "cut off", "FAIL"},
+	} {
+		var out strings.Builder
+		tc.o.rows = []nodeRow{{Name: "a", Kind: cluster.Manager}}
+		err := showNode(urfave.NewContext(&urfave.App{Writer: &out}, &flag.FlagSet{}, nil), tc.o, "a")
+		got := strings.Join(strings.Fields(out.String()), " ")
+		if err != nil || !strings.Contains(got, tc.want) || strings.Contains(got, tc.not) {
+			t.Errorf("want %q without %q, got %v and\n%s", tc.want, tc.not, err, &out)
 		}
 	}
 }
