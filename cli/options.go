@@ -10,6 +10,7 @@ import (
 	"io/fs"
 	"maps"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -181,6 +182,7 @@ func setOptions(c *urfave.Context) error {
 	if err := checkCanBeActive(view, o["preferred_primary"]); err != nil {
 		return fmt.Errorf("preferred_primary: %w", err)
 	}
+	fmt.Fprint(c.App.ErrWriter, preferredWarning(view, o["preferred_primary"]))
 	if c.Bool("dry-run") {
 		printDraft(out(c), cluster.DiffOptions("", view.Info.Options, view.Info.Options.With(o)))
 		return nil
@@ -192,10 +194,19 @@ func setOptions(c *urfave.Context) error {
 	if err := m.recordOptions(c.Context, changed); err != nil {
 		return err
 	}
-	for name := range o {
+	for _, name := range slices.Sorted(maps.Keys(o)) {
 		fmt.Fprintf(out(c), "%s is %s\n", name, orDash(cluster.Options{}.With(o).Get(name)))
 	}
 	return nil
+}
+
+// preferredWarning returns a line if name is not a member. That is no error: it may join later.
+func preferredWarning(view cluster.View, name string) string {
+	if _, member := view.Nodes[name]; member || name == "" {
+		return ""
+	}
+	return fmt.Sprintf("Warning: %s is not a member, so preferred_primary has no effect until it joins. The managers are: %s\n",
+		name, strings.Join(view.Managers(), ", "))
 }
 
 // change sets the options of a node, or of the cluster if node is empty. It returns what changed.

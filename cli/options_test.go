@@ -66,3 +66,12 @@ func TestAsyncNeedsAnActiveNode(t *testing.T) {
 		}
 	}
 }
+
+func TestAMisspeltPreferredPrimaryGetsAWarning(t *testing.T) {
+	view := cluster.View{Nodes: map[string]cluster.Node{"alpha": {Name: "alpha", Kind: cluster.Manager}}}
+	for name, warns := range map[string]bool{"": false, "alpha": false, "alhpa": true} {
+		if got := preferredWarning(view, name); (got != "") != warns {
+			t.Errorf("%q: got %q", name, got)
+		}
+	}
+}
