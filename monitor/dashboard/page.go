@@ -168,8 +168,10 @@ func (p page) services(n health.Node) line {
 	l := line{Name: "Services", Text: fmt.Sprintf("%d running", running)}
 	if c, fails := n.Report.Checks.First(cluster.AppFailing); fails {
 		l.Text, l.Bad = "check "+c.Name+" fails", true
-	} else if _, fails := n.Failing[string(cluster.CheckServices)]; fails {
+	} else if _, fails := n.Failure(cluster.CheckServices); fails {
 		l.Text, l.Bad = "a unit does not run", true
+	} else if _, noResult := n.Failing[string(cluster.CheckServices)]; noResult {
+		l.Text, l.Bad = "not checked", true
 	}
 	return l
 }

@@ -26,3 +26,12 @@ func TestJobsAreShown(t *testing.T) {
 		t.Errorf("got %s", got)
 	}
 }
+
+func TestACheckWithoutAResultBlamesNoUnit(t *testing.T) {
+	for output, want := range map[string]string{cluster.NoResult: "not checked", "not running: web": "a unit does not run"} {
+		n := health.Node{Failing: map[string]string{"services": output}}
+		if got := (page{}).services(n); got.Text != want || !got.Bad {
+			t.Errorf("%s: got %+v, want %s", output, got, want)
+		}
+	}
+}
