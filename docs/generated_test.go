@@ -228,7 +228,7 @@ var portDetails = map[string]struct{ protocol, who, what, set, in, out string }{
 	config.PortConsulServer: {"TCP, mTLS", "the other nodes", "Consul's servers", "fixed",
 		"a certificate of the cluster's CA; for Raft the node certificate of a manager or a witness", "no connection"},
 	config.PortConsulGossip: {"TCP and UDP, encrypted", "the other nodes", "Consul's gossip", "fixed",
-		"who has the gossip key", "no answer"},
+		"who has the gossip key", "no answer; over TCP an encrypted error"},
 	config.PortConsulAPI: {"TCP, mTLS", "this host's daemons", "Consul's API", "fixed",
 		"programs of this host, with a certificate of the cluster's CA, for what [their token](#consul) allows", "no connection; without a token 403"},
 	config.PortConsulDNS: {"UDP and TCP", "this host's programs", "Consul's DNS", "fixed",

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"encoding/binary"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/netip"
@@ -40,6 +41,7 @@ func TestConsulIsPatched(t *testing.T) {
 	})
 
 	t.Run("no plain text to a server that announces no TLS", testServerWithoutTLS)
+	t.Run("no crash from relabeled gossip", testRelabeledGossip)
 
 	// Consul would take this for a new name of the node, and delete the node with its sessions.
 	t.Run("no registration by a prefix of a node's ID", func(t *testing.T) {
@@ -150,6 +152,33 @@ func testServerWithoutTLS(t *testing.T) {
 	if strings.Contains(answer, answered) {
 		t.Errorf("the request reached a server without a certificate: %s", answer)
 	}
+}
+
+// testRelabeledGossip needs no key. The agent answers an invalid message with an encrypted error,
+// and the test sends that back as version 0 of the encryption. A Consul without the edit then takes
+// the last byte for the length of a padding. See security.go in hashicorp/memberlist.
+func testRelabeledGossip(t *testing.T) {
+	conf := firstNodeConfig(t)
+	conf.Address = "127.10.1.97"
+	registrytest.StartWith(t, conf)
+	const encrypted, versionAt = 10, 5
+	exchange := func(message []byte) []byte {
+		conn, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(conf.Address, "8301"))
+		check(t, err)
+		defer conn.Close()
+		check(t, conn.SetDeadline(time.Now().Add(deadline)))
+		_, err = conn.Write(message)
+		check(t, err)
+		answer, err := io.ReadAll(conn)
+		if err != nil || len(answer) <= versionAt {
+			t.Fatalf("the agent has not refused %x: got %x, %v", message, answer, err)
+		}
+		return answer
+	}
+	// The error quotes this size. After compression, its last byte is then more than its length.
+	answer := exchange(binary.BigEndian.AppendUint32([]byte{encrypted}, 22222234))
+	answer[versionAt] = 0
+	exchange(answer)
 }
 
 // tlsServer is a server with TLS and ACLs, as on a real host.
