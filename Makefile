@@ -58,7 +58,7 @@ check test e2e e2e-admin e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade c
 export ADMIN_TESTS := TestCertificates|TestNewCA|TestSecrets|TestInterrupts|TestTeardown|TestFailedJoin|TestSnapshots|TestPackages
 
 test: PURPOSES := test
-test: build vet ## all tests but the mutants and those of the e2e targets, and 2,000 seeds each of 3 and 5 nodes; PACKAGES=./node/... selects packages
+test: build vet ## all tests but the mutants and those of the e2e targets, and 2,000 seeds, half of 3 nodes and half of 5; PACKAGES=./node/... selects packages
 	@packaging/setup $(PURPOSES) # after "make build test", the target setup has run without them
 	@# What failed is listed again at the end, below the logs of whole clusters.
 	packaging/test $(PACKAGES) 2>&1 | tee $(BIN)/test.txt; ended=$${PIPESTATUS[0]}; \
