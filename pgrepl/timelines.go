@@ -79,8 +79,8 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 }
 
 // writePlaceholderSegments gives each placeholder among a branch's ancestors its one segment. A
-// walsender reads the last segment of a timeline from the file of the next one. PostgreSQL creates no
-// such file for a placeholder, so a standby that lacks WAL before the fork would have to be cloned.
+// walsender reads the last segment of a timeline from the file of the next one. PostgreSQL creates
+// no such file for a placeholder, so a standby that lacks WAL before the fork would need a clone.
 func (r *Replication) writePlaceholderSegments(ctx context.Context, b backups.Branch) error {
 	dir := filepath.Join(r.cfg.DataDir, "pg_wal")
 	for i, fork := range b.History {

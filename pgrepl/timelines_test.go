@@ -109,8 +109,8 @@ func TestFollowSkipped(t *testing.T) {
 	}
 }
 
-// The last skipped timeline has become an ancestor. A standby that lacks WAL before the fork gets it
-// from the promoted node, and so does another from that node's successor.
+// The last skipped timeline has become an ancestor. A standby that lacks WAL before the fork gets
+// it from the promoted node, and so does another from that node's successor.
 func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
@@ -149,7 +149,7 @@ func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
 	waitFor(t, "a has the successor's row", func() bool { return a.query(t, rows) == "103" })
 }
 
-// Timelines add up with each failover and partition, and checking them all delayed a start by seconds.
+// Timelines add up with each failover and partition. Checking all delayed a start by seconds.
 func TestPrepareStartIgnoresPastAndEmptyTimelines(t *testing.T) {
 	t.Parallel()
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.1.111")

@@ -102,7 +102,7 @@ func TestDNSWithoutMajority(t *testing.T) {
 	want(t, c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute), registry.ErrUnavailable)
 	other.Restart()
 	waitFor(t, "there is a majority", func() bool { return c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute) == nil })
-	// Announce has asked the leader. If that is now the other server, this one applies the entry later.
+	// Announce has asked the leader. If that is now the other server, this one applies it later.
 	waitFor(t, "the first server has the announcement", func() bool {
 		nodes, _ := registrytest.Lookup(ctx, first.Config.DNSAddress(), cluster.RoleStandby)
 		return len(nodes) > 0

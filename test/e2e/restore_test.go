@@ -171,9 +171,10 @@ func (b backedUp) failOverRestore(t *testing.T) {
 	b.checkCluster(t, at, "node1", "node2", "node3")
 }
 
-// undoRestore has a queue whose entry a restore brings back, and the application then removes again.
-// The standbys keep it as a version, with its old mtime.
+// undoRestore has a queue whose entry a restore brings back, and the application then removes
+// again. The standbys keep it as a version, with its old mtime.
 func (b backedUp) undoRestore(t *testing.T) {
+	b.pause() // a restore stops only units
 	on, nodes := b.waitHealthy(t, "node1", 3).Active, []string{"node1", "node2", "node3"}
 	deliver := func() {
 		b.waitForFile(t, "queued", "mail", nodes...)
