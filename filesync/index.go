@@ -70,10 +70,12 @@ func damaged(file string, err error) error {
 
 func (x *index) close() { _ = x.db.Close() } // every save is durable already
 
-func (x *index) load() (entries []*replica.Entry, err error) {
+func (x *index) load() ([]*replica.Entry, error) { return x.loadFrom(bucket) }
+
+func (x *index) loadFrom(key []byte) (entries []*replica.Entry, err error) {
 	owners := ownerPool{}
 	err = x.db.View(func(tx *bbolt.Tx) error {
-		b := tx.Bucket(bucket)
+		b := tx.Bucket(key)
 		if b == nil {
 			return nil
 		}
@@ -112,6 +114,9 @@ func (x *index) generation() (g generation, err error) {
 func (x *index) save(entries []*replica.Entry, g generation) error {
 	return x.update(func(tx *bbolt.Tx) error {
 		b, err := tx.CreateBucketIfNotExists(bucket)
+		if err == nil && tx.Bucket(pendingKey) != nil {
+			err = tx.DeleteBucket(pendingKey)
+		}
 		for i := 0; err == nil && i < len(entries); i++ {
 			err = saveEntry(b, entries[i])
 		}

@@ -200,14 +200,19 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	term := p.engine.opts.Term()
 	ending := p.terms.phase(term) == termEnding && !term.Promoting
 	for _, j := range jobs {
+		if ending && j.Action == replica.Follow {
+			j.New.AfterTerm = term.ID
+		}
+	}
+	if err := p.notePending(jobs); err != nil {
+		return err
+	}
+	for _, j := range jobs {
 		if j.err == nil {
 			j.err = j.install()
 		}
 		if j.err != nil {
 			continue
-		}
-		if ending && j.Action == replica.Follow {
-			j.New.AfterTerm = term.ID
 		}
 		entries = append(entries, j.New)
 		switch j.change() {

@@ -159,6 +159,9 @@ func (s *session) firstScan() error {
 	if trusted {
 		s.generations.trust(found)
 		s.generations.noteIndexed(indexed)
+		if err := s.commitPending(); err != nil {
+			return err
+		}
 	}
 	first := scan{session: s, hashLarge: true, downtime: down}
 	if err := first.run(map[string]scanFlags{".": deep}); err != nil {

@@ -1,0 +1,76 @@
+package filesync
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+)
+
+// crashWhileTaking stops a standby between the rename of a new content and its entry in the index.
+func (s *testNode) crashWhileTaking(from *testNode, name, text string, write func()) {
+	session, _ := s.engine.folders[0].state()
+	session.writing.Lock()
+	write()
+	eventually(s.t, "the temporary file is complete", func() bool {
+		temps, _ := filepath.Glob(s.path(tempMark + "*"))
+		return len(temps) == 1 && describe(temps[0]) == text
+	})
+	from.stop()
+	session.generations.mu.Lock()
+	session.writing.Unlock()
+	eventually(s.t, "the file has its name", func() bool { return describe(s.path(name)) == text })
+	session.index.close()
+	session.generations.mu.Unlock()
+	s.stop()
+}
+
+// Only b has confirmed the file. The power fails while b takes the next content, and a is lost.
+func TestAConfirmedFileSurvivesACrashDuringItsReplacement(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct{ onC, successor string }{
+		"the successor lacks it":           {"", "c"},
+		"the successor has an older one":   {"old", "c"},
+		"another standby has an older one": {"old", "b"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			st, nodes := newTestNodes(t, "a", "b", "c")
+			a, b, c := nodes[0], nodes[1], nodes[2]
+			st.activate("a", 1)
+			for _, n := range nodes {
+				n.run()
+			}
+			if test.onC != "" {
+				a.write("doc", test.onC)
+			}
+			a.sendTo(b, c)
+			c.stop()
+			a.write("doc", "confirmed")
+			a.sendTo(b)
+			b.crashWhileTaking(a, "doc", "confirmed, and more", func() { a.write("doc", "confirmed, and more") })
+
+			b.boot()
+			b.run()
+			must(t, b.wait(time.Minute))
+			c.run()
+			st.activate(test.successor, 2)
+			eventually(t, "b and c agree", func() bool { return b.read("doc") == c.read("doc") })
+			if got := b.read("doc"); got != "confirmed, and more" {
+				t.Errorf("both nodes have %q", got)
+			}
+		})
+	}
+}
+
+func TestALinkKeepsItsVersionInACrashDuringItsReplacement(t *testing.T) {
+	_, a, b := pair(t)
+	must(t, os.Symlink("one", a.path("link")))
+	must(t, os.Symlink("two", a.path("link.ignored")))
+	a.sendTo(b)
+	b.crashWhileTaking(a, "link", "-> two", func() { must(t, os.Rename(a.path("link.ignored"), a.path("link"))) })
+	b.run()
+	must(t, b.wait(time.Minute))
+	if got, want := b.engine.folders[0].entry("link"), a.engine.folders[0].entry("link"); !got.Version.Equal(want.Version) {
+		t.Errorf("b has the version %v, want %v", got.Version, want.Version)
+	}
+}
