@@ -94,6 +94,7 @@ func stampOf(info tree.Info) uint64 {
 	}
 	h := fnv.New64a()
 	_ = binary.Write(h, binary.LittleEndian, fields[:])
+	_, _ = io.WriteString(h, info.Target) // a new link can get the inode and the ctime of the old one
 	return h.Sum64() | 1
 }
 
