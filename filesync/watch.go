@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -32,6 +33,7 @@ type watcher struct {
 	fd     int            // negative: there is no watch
 	dirs   map[int]string // by watch descriptor
 	err    error          // why changes may go unnoticed
+	cookie uint32         // of the last rename of one of our temporary files
 	buffer [64 << 10]byte
 }
 
@@ -110,14 +112,14 @@ func (w *watcher) drain() {
 		for rest := w.buffer[:max(n, 0)]; len(rest) > 0; {
 			field := func(i int) uint32 { return binary.NativeEndian.Uint32(rest[4*i:]) } // see inotify(7)
 			end := unix.SizeofInotifyEvent + field(3)
-			w.handle(changed, int(field(0)), field(1), string(bytes.TrimRight(rest[unix.SizeofInotifyEvent:end], "\x00")))
+			w.handle(changed, int(field(0)), field(1), field(2), string(bytes.TrimRight(rest[unix.SizeofInotifyEvent:end], "\x00")))
 			rest = rest[end:]
 		}
 	}
 	w.changed(changed)
 }
 
-func (w *watcher) handle(changed map[string]scanFlags, wd int, mask uint32, base string) {
+func (w *watcher) handle(changed map[string]scanFlags, wd int, mask, cookie uint32, base string) {
 	switch dir, known := w.dirs[wd]; {
 	case mask&unix.IN_Q_OVERFLOW != 0:
 		w.vanished.Add(1) // the lost events may have included one
@@ -127,12 +129,17 @@ func (w *watcher) handle(changed map[string]scanFlags, wd int, mask uint32, base
 		if known {
 			changed[dir] |= deep
 		}
+	case mask&unix.IN_MOVED_FROM != 0 && strings.HasPrefix(base, tempMark):
+		w.cookie = cookie
 	case known && base != "" && !w.ignores(path.Join(dir, base), mask&unix.IN_ISDIR != 0):
 		if mask&(unix.IN_MOVED_FROM|unix.IN_DELETE) != 0 {
 			w.vanished.Add(1)
 		}
 		name := path.Join(dir, base)
 		changed[name] |= flagsFor(mask)
+		if mask&unix.IN_MOVED_TO != 0 && cookie != w.cookie {
+			changed[name] |= rehash // with a reused inode and times in whole seconds, the stamp may be the same
+		}
 	}
 }
 
