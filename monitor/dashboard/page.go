@@ -141,6 +141,7 @@ func (p page) database(n health.Node) line {
 
 func (p page) files(n health.Node) line {
 	l, files := line{Name: "Files", Text: "in sync", Curve: p.curves.points("files "+n.Name, 10)}, n.Report.Files
+	output, fails := n.Failure(cluster.CheckFiles)
 	switch lag := p.FilesLag(n); {
 	case files.Problem != "" || files.At.IsZero():
 		l.Text, l.Bad = "sync fails", true
@@ -148,6 +149,8 @@ func (p page) files(n health.Node) line {
 		l.Text, l.Bad = "an old copy", true
 	case files.Unlinked != "":
 		l.Text, l.Bad = "a program's writes are lost", true
+	case fails && files.Complete == cluster.Yes && !strings.HasPrefix(output, cluster.LagHint):
+		l.Text, l.Bad = "their check fails", true
 	case files.Sending:
 		l.Text, l.Curve = "sends them", ""
 	case lag.Changes > 0:

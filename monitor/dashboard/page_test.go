@@ -35,3 +35,12 @@ func TestACheckWithoutAResultBlamesNoUnit(t *testing.T) {
 		}
 	}
 }
+
+// Only the check sees an unmount above a folder. file-sync's sandbox keeps the disk.
+func TestFilesAreNotInSyncWhileTheirCheckFails(t *testing.T) {
+	n := health.Node{Failing: map[string]string{string(cluster.CheckFiles): "not mounted"}}
+	n.Report.Files = cluster.FilesReport{At: time.Now(), Complete: cluster.Yes}
+	if got := (page{}).files(n); got.Text == "in sync" || !got.Bad {
+		t.Errorf("got %+v", got)
+	}
+}
