@@ -1,9 +1,13 @@
 package backup
 
 import (
+	"context"
+	"errors"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -23,5 +27,21 @@ func TestRunOfADeadNodeEndsWhateverItsDate(t *testing.T) {
 		if got := state.Runs[backups.Files].IsRunning(now); got != (after < backups.SilentAfter) {
 			t.Errorf("after %s, running is %t", after, got)
 		}
+	}
+}
+
+// The application starts again, so the backup may miss files. A restore would take it for complete.
+func TestACanceledRestoreEndsItsBackupOfFiles(t *testing.T) {
+	t.Parallel()
+	r := &runner{self: "a", reg: registrytest.Start(t, "127.71.5.98").Client()}
+	r.seen.Store(&sight{})
+	began := cluster.View{Info: &cluster.Info{Restore: &cluster.Restore{Step: cluster.RestoreStopping}}}
+	var progress atomic.Value
+	progress.Store("")
+	ctx, cancel := context.WithTimeout(t.Context(), 10*tick)
+	defer cancel()
+	claim := backups.Run{Seen: time.Now().Add(day)} // it does not expire
+	if err := r.heartbeat(ctx, backups.Files, began, claim, &progress); !errors.Is(err, errInterrupted) {
+		t.Errorf("the run has continued: %v", err)
 	}
 }

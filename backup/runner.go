@@ -197,7 +197,7 @@ func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View,
 	progress.Store("")
 	work, stop := context.WithCancelCause(ctx)
 	var beating sync.WaitGroup
-	beating.Go(func() { stop(r.heartbeat(work, t, view.Elected.Epoch, claim, &progress)) })
+	beating.Go(func() { stop(r.heartbeat(work, t, view, claim, &progress)) })
 
 	result, err := r.doUntilStalled(work, t, task{view: view, claim: claim, progress: func(s string) { progress.Store(s) }})
 	if err != nil {
@@ -247,11 +247,14 @@ func (r *runner) doUntilStalled(ctx context.Context, kind backups.Task, t task) 
 
 // heartbeat keeps the claim of a run alive. It returns when the run must stop, which is before
 // another node may take the task.
-func (r *runner) heartbeat(ctx context.Context, t backups.Task, epoch cluster.Epoch, claim backups.Run, progress *atomic.Value) error {
+func (r *runner) heartbeat(ctx context.Context, t backups.Task, began cluster.View, claim backups.Run, progress *atomic.Value) error {
 	for beat := claim.Seen; wait.Sleep(ctx, tick) == nil; {
 		now, seen := time.Now(), r.seen.Load()
-		if now.Sub(beat) > backups.SilentAfter/2 || seen.view.Elected.Epoch != epoch || !t.MayRunDuring(seen.view.Restore()) {
+		if now.Sub(beat) > backups.SilentAfter/2 || seen.view.Elected.Epoch != began.Elected.Epoch || !t.MayRunDuring(seen.view.Restore()) {
 			return errInterrupted
+		}
+		if t == backups.Files && began.Restore() != nil && seen.view.Restore() == nil {
+			return errInterrupted // the application starts again, so the backup must not count as Quiet
 		}
 		try, cancel := context.WithTimeout(ctx, backups.HeartbeatEvery)
 		if r.changeRun(try, t, claim, func(run *backups.Run) { run.Seen, run.Progress = now, progress.Load().(string) }) == nil {
