@@ -42,6 +42,7 @@ func TestConsulIsPatched(t *testing.T) {
 
 	t.Run("no plain text to a server that announces no TLS", testServerWithoutTLS)
 	t.Run("no crash from relabeled gossip", testRelabeledGossip)
+	t.Run("one large gossip message at a time", testLargeGossip)
 
 	// Consul would take this for a new name of the node, and delete the node with its sessions.
 	t.Run("no registration by a prefix of a node's ID", func(t *testing.T) {
@@ -179,6 +180,27 @@ func testRelabeledGossip(t *testing.T) {
 	answer := exchange(binary.BigEndian.AppendUint32([]byte{encrypted}, 22222234))
 	answer[versionAt] = 0
 	exchange(answer)
+}
+
+// testLargeGossip needs no key. It sends most of a message, which is more than the kernel buffers.
+func testLargeGossip(t *testing.T) {
+	conf := firstNodeConfig(t)
+	conf.Address = "127.10.1.98"
+	registrytest.StartWith(t, conf)
+	const encrypted, size = 10, 20 << 20
+	message := append(binary.BigEndian.AppendUint32([]byte{encrypted}, size), make([]byte, size-1)...)
+	send := func(timeout time.Duration) error {
+		conn, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(conf.Address, "8301"))
+		check(t, err)
+		t.Cleanup(func() { conn.Close() })
+		check(t, conn.SetDeadline(time.Now().Add(timeout)))
+		_, err = conn.Write(message)
+		return err
+	}
+	check(t, send(deadline))
+	if send(time.Second) == nil {
+		t.Error("the agent holds 20 MiB for each connection of a stranger")
+	}
 }
 
 // tlsServer is a server with TLS and ACLs, as on a real host.
