@@ -107,6 +107,20 @@ func (r *Replication) writePlaceholderSegments(ctx context.Context, b backups.Br
 	return nil
 }
 
+// prepareCatchUp writes the placeholders' segments on a standby that offers its WAL. It has not
+// received them, because PostgreSQL streams no empty timeline.
+func (r *Replication) prepareCatchUp(ctx context.Context) error {
+	at, err := r.sessions.identify(ctx)
+	if err != nil {
+		return err
+	}
+	history, err := r.data.History(ctx, at.Timeline)
+	if err != nil {
+		return err
+	}
+	return r.writePlaceholderSegments(ctx, backups.Branch{Timeline: at.Timeline, History: history})
+}
+
 // copySegment atomically creates a segment with another one's WAL up to end. A hard link would not
 // do: PostgreSQL would recycle both names.
 func copySegment(dir string, from, to backups.Segment, end wal.LSN) error {

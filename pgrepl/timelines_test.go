@@ -109,12 +109,14 @@ func TestFollowSkipped(t *testing.T) {
 	}
 }
 
-// The last skipped timeline has become an ancestor. A standby that lacks WAL before the fork gets
-// it from the promoted node, and so does another from that node's successor.
-func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
-	t.Parallel()
+const countNotes = "select count(*)::text from notes"
+
+// loseAfterEmptyTimeline promotes a so that the last skipped timeline becomes an ancestor, and then
+// kills it. Both standbys lacked WAL before the fork. Only b has followed a since.
+func loseAfterEmptyTimeline(t *testing.T, base string) (a, b, c *node, fork wal.Position) {
+	t.Helper()
 	ctx := ctxOf(t)
-	a, b, c := newTrio(t, "127.62.1.10")
+	a, b, c = newTrio(t, base)
 	for _, n := range []*node{b, c} {
 		_, err := n.Replication.Detach(ctx)
 		must(t, err)
@@ -127,16 +129,37 @@ func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
 	}
 	must(t, a.Replication.SkipTimelines(ctx, 2))
 	waitFor(t, "a targets the skipped timeline", func() bool { return strings.Contains(a.Log(t), "new target timeline is") })
-	fork := a.promoteSkipping(t, 2, "node-b")
+	fork = a.promoteSkipping(t, 2, "node-b")
 	a.sql(t, "insert into notes values (2000, 'after the fork')")
-	const rows = "select count(*)::text from notes"
 	must(t, b.Replication.Follow(ctx, a.upstream()))
-	waitFor(t, "b has both rows", func() bool { return b.query(t, rows) == "102" })
-
+	waitFor(t, "b has both rows", func() bool { return b.query(t, countNotes) == "102" })
 	a.Kill(t)
+	return a, b, c, fork
+}
+
+// A candidate gets the WAL before the fork from a standby that was never promoted.
+func TestCatchUpAcrossAnEmptyTimeline(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	_, b, c, _ := loseAfterEmptyTimeline(t, "127.62.1.12")
+	_, err := b.Replication.Detach(ctx)
+	must(t, err)
+	source := b.upstream()
+	source.FencingToken = cluster.CatchUpToken(2)
+	must(t, b.Replication.EnsureSlots(ctx, source.FencingToken, []string{"node-c"}))
+	must(t, c.Replication.Follow(ctx, source))
+	waitFor(t, "c has both rows", func() bool { return c.query(t, countNotes) == "102" })
+}
+
+// A standby that lacks WAL before the fork gets it from the promoted node, and so does another from
+// that node's successor.
+func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b, c, fork := loseAfterEmptyTimeline(t, "127.62.1.10")
 	b.promoteSkipping(t, 0, "node-a", "node-c")
 	must(t, c.Replication.Follow(ctx, b.upstream()))
-	waitFor(t, "c has both rows", func() bool { return c.query(t, rows) == "102" })
+	waitFor(t, "c has both rows", func() bool { return c.query(t, countNotes) == "102" })
 
 	// The added segment disturbs neither archive_command, crash recovery nor a rewind.
 	status := fmt.Sprintf("select string_agg(substr(name, 25), ' ') from pg_ls_archive_statusdir() where name like '%08X0%%'", uint32(fork.Timeline-1))
@@ -146,7 +169,7 @@ func TestFollowAcrossAnEmptyTimeline(t *testing.T) {
 	b.sql(t, "insert into notes values (3000, 'on the successor')")
 	must(t, a.Copier.Rewind(ctx, b.upstream(), nil))
 	a.boot(t)
-	waitFor(t, "a has the successor's row", func() bool { return a.query(t, rows) == "103" })
+	waitFor(t, "a has the successor's row", func() bool { return a.query(t, countNotes) == "103" })
 }
 
 // Timelines add up with each failover and partition. Checking all delayed a start by seconds.
