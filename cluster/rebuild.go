@@ -10,7 +10,7 @@ import (
 type Rebuild struct {
 	Complete    bool // no rewind or clone of it was interrupted
 	Diverged    bool // its WAL is known to have left the active node's history
-	RewindTried bool // in this epoch
+	RewindTried bool // in this epoch, and since the node last served a minority
 	Collides    bool // the active node may have another timeline with the same number
 	Undone      bool // a restore has replaced this database
 

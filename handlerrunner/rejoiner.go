@@ -30,11 +30,17 @@ type rejoiner struct {
 	progress *standbyProgress
 
 	// Only the task uses these:
-	rewound  cluster.Epoch // in which a rewind was last tried
+	rewound  rewindCause   // for which a rewind was last tried
 	restarts int           // how often the restart after a needless rewind was repeated
 	refusals int           // how many rewinds in a row got no session on their source
 	failure  error         // of the last rewind or clone
 	failedIn cluster.Epoch // of that failure
+}
+
+// rewindCause changes whenever a node can diverge anew: with a failover, or by serving a minority.
+type rewindCause struct {
+	epoch    cluster.Epoch
+	minority wal.Timeline
 }
 
 // start runs a rejoin as the task.
@@ -48,7 +54,7 @@ func (r *rejoiner) start(ctx context.Context) {
 }
 
 // rejoin rewinds a data directory that has diverged, and replaces any other by a clone. It rewinds
-// once in each epoch; if that fails or does not help, the next attempt clones.
+// once for each cause; if that fails or does not help, the next attempt clones.
 func (r *rejoiner) rejoin(ctx context.Context) error {
 	r.progress.recordAttempt()
 	view, state := r.view.get(), r.state.get()
@@ -58,7 +64,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	rewound := r.rewound == active.Epoch
+	cause := rewindCause{active.Epoch, state.MinorityTimeline}
+	rewound := r.rewound == cause
 	if rewound && complete && !state.Rebuilt && at.LSN == 0 && r.restarts < recoveryRestarts {
 		r.restarts++
 		return r.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
@@ -98,7 +105,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 			r.refusals++
 			return err
 		}
-		r.rewound, r.restarts, r.refusals = active.Epoch, 0, 0
+		r.rewound, r.restarts, r.refusals = cause, 0, 0
 	}
 	r.failure, r.failedIn = nil, active.Epoch
 	switch {
