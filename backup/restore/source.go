@@ -213,17 +213,9 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 			return nil, err
 		}
 	}
-	versions := backups.Versions{Folders: p.folders()}
-	if p.Registry != nil {
-		view, err := p.view(ctx)
-		if err != nil {
-			return nil, err
-		}
-		staged, err := p.work.versions()
-		if err != nil {
-			return nil, err
-		}
-		versions.Kept, versions.Reach = append(p.versions(ctx, view), staged...), backups.VersionsReach(view, p.point.At, time.Now())
+	versions, err := p.allVersions(ctx)
+	if err != nil {
+		return nil, err
 	}
 	if !versions.Reach {
 		before = p.withVanished(ctx, before)
@@ -239,6 +231,33 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		p.inDoubt = slices.Compact(slices.Sorted(slices.Values(append(p.inDoubt, late...))))
 	}
 	return p.withRevisions(ctx, files)
+}
+
+// allVersions returns the versions of the managers and of the stage.
+func (p *past) allVersions(ctx context.Context) (backups.Versions, error) {
+	all := backups.Versions{Folders: p.folders()}
+	if p.Registry == nil {
+		return all, nil
+	}
+	view, err := p.view(ctx)
+	if err != nil {
+		return all, err
+	}
+	staged, err := p.work.versions()
+	if err != nil {
+		return all, err
+	}
+	events, err := registry.RetryRead(ctx, func(ctx context.Context) ([]cluster.Event, error) { return p.Registry.Events.List(ctx, p.point.At) })
+	if err != nil {
+		return all, err
+	}
+	joined := backups.JoinedManagers(view, events)
+	all.Kept, all.Reach = append(p.versions(ctx, view), staged...), backups.VersionsReach(view, joined, p.point.At, time.Now())
+	if !all.Reach && len(joined) > 0 && len(all.Folders) > 0 && p.point.Before.ID != p.point.After.ID {
+		p.Show.Note("warning: " + strings.Join(joined, " and ") + " joined after that time, so versions of files may be missing. " +
+			"A file that came and went between two backups may then be left out; a consistent point avoids that")
+	}
+	return all, nil
 }
 
 // ignored has the patterns of both backups, because they may have changed at any time between them.

@@ -145,3 +145,17 @@ func TestFetchContinuesAfterAPrunedVersion(t *testing.T) {
 		t.Errorf("the stage has %v (%v), want the two versions that are left", staged, err)
 	}
 }
+
+// The only standby was replaced after the time. So a file without a version may still have existed.
+func TestRestoreToBeforeTheStandbyJoined(t *testing.T) {
+	t.Parallel()
+	j, _ := newBusyFile(t, "127.71.14.42")
+	_, err := j.Registry.Events.Append(t.Context(), cluster.Event{At: time.Now(), Node: "c", Kind: cluster.EventJoined})
+	changed := j.Layout.Root + "/data/changed since"
+	must(t, errors.Join(err, os.WriteFile(changed, nil, 0o644)))
+	kept, err := j.run(t.Context(), []step{{stepFetch, j.prepareFiles}, {stepFiles, j.replaceFiles}})
+	must(t, err)
+	if said := j.Show.(*notes).text; !exists(changed) || kept.InDoubt == "" || !strings.Contains(said, "c joined after that time") {
+		t.Errorf("the file stays: %t; the list of files in doubt is %q; the restore says %q", exists(changed), kept.InDoubt, said)
+	}
+}

@@ -203,10 +203,13 @@ func TestFilesAtAConsistentPoint(t *testing.T) {
 
 func TestVersionsReach(t *testing.T) {
 	_, v := trio()
-	if !VersionsReach(v, minute(-60), noon) || VersionsReach(v, noon.AddDate(0, 0, -8), noon) {
+	if !VersionsReach(v, nil, minute(-60), noon) || VersionsReach(v, nil, noon.AddDate(0, 0, -8), noon) {
 		t.Error("a trio has the versions of seven days")
 	}
-	if v.Nodes = map[string]cluster.Node{"a": v.Nodes["a"]}; VersionsReach(v, minute(-60), noon) {
+	if !VersionsReach(v, []string{"c"}, minute(-60), noon) || VersionsReach(v, []string{"b", "c"}, minute(-60), noon) {
+		t.Error("a trio has them after one manager has joined, but not after two")
+	}
+	if v.Nodes = map[string]cluster.Node{"a": v.Nodes["a"]}; VersionsReach(v, nil, minute(-60), noon) {
 		t.Error("a single manager has no versions")
 	}
 }
