@@ -205,6 +205,9 @@ func freePorts(h *node.Host, ports []config.Port) []error {
 	if len(h.Record.Done) > 0 {
 		return nil
 	}
+	if ip := h.Record.Node.Address; node.LacksAddress(ip) {
+		return []error{fmt.Errorf("this host lacks the address %s; give --cluster-host-ip one that 'ip address' shows", ip)}
+	}
 	var taken []error
 	for _, p := range ports {
 		address := p.On(h.Record.Node.Address)

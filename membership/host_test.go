@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/services"
 )
@@ -41,6 +42,15 @@ func TestAMissingIncludeIsNoObstacle(t *testing.T) {
 	must(t, os.WriteFile(filepath.Join(folders[0].Path, "notes"), nil, 0o644))
 	if found, err := ownFiles(folders); err != nil || len(found) != 1 {
 		t.Errorf("a folder with a file: got %q, %v; want an obstacle", found, err)
+	}
+}
+
+func TestAWrongAddressIsNotAPortInUse(t *testing.T) {
+	var h node.Host
+	h.Record.Node.Address = "203.0.113.77"
+	problems := freePorts(&h, h.Config.Ports())
+	if len(problems) != 1 || !strings.Contains(problems[0].Error(), "lacks the address 203.0.113.77") {
+		t.Errorf("got %v", problems)
 	}
 }
 
