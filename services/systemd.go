@@ -364,6 +364,11 @@ func (s *Systemd) Definition(ctx context.Context, unit string) (Definition, erro
 // the program's path and its arguments, including argv[0].
 func definitionOf(properties map[string]any) Definition {
 	d := Definition{Enabled: properties["UnitFileState"] == "enabled"}
+	// The state of a SysV script's unit is always "generated".
+	if source, _ := properties["SourcePath"].(string); path.Dir(source) == "/etc/init.d" {
+		wantedBy, _ := properties["WantedBy"].([]string)
+		d.Enabled = slices.Contains(wantedBy, "multi-user.target")
+	}
 	d.Name, _ = properties["Id"].(string)
 	d.After, _ = properties["After"].([]string)
 	d.Parts, _ = properties["ConsistsOf"].([]string)

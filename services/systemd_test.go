@@ -110,6 +110,22 @@ func TestDefinitionOf(t *testing.T) {
 	}
 }
 
+func TestASysVScriptCanBeEnabled(t *testing.T) {
+	for _, c := range []struct {
+		source, wantedBy string
+		enabled          bool
+	}{
+		{"/etc/init.d/ftp", "multi-user.target", true},
+		{"/etc/init.d/ftp", "app.target", false},
+		{"/etc/fstab", "multi-user.target", false},
+	} {
+		d := definitionOf(map[string]any{"UnitFileState": "generated", "SourcePath": c.source, "WantedBy": []string{c.wantedBy}})
+		if d.Enabled != c.enabled {
+			t.Errorf("%+v: got %v", c, d.Enabled)
+		}
+	}
+}
+
 func TestATargetLeavesTheUnitsThatAreNotPartOfIt(t *testing.T) {
 	for name, want := range map[string][]string{"app.target": {"b.service", "c.timer"}, "app.service": nil} {
 		d := definitionOf(map[string]any{
