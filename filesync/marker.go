@@ -20,8 +20,8 @@ import (
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
-// markerFormat has a fixed length below one sector, so a power cut cannot tear an update in place.
-const markerFormat = "%016x %016x\n%016x\n" +
+// markerFormat stays below one sector, so a power cut cannot tear an update in place.
+const markerFormat = "%016x %016x\n%016x\nnode %s\n" +
 	"understudy syncs this folder only while this file exists. It tells the folder from an empty mount point, and from an old copy.\n"
 
 // generation is the content of a marker. Number rises before the index records a change on disk,
@@ -32,20 +32,21 @@ type generation struct {
 	// indexNumber is a Number that the index had when this generation was written. So an index with a
 	// lower one has gone back.
 	indexNumber uint64
+	node        string // that wrote it; earlier builds wrote none
 }
 
 // includes reports whether g is o or a later generation of the same marker.
 func (g generation) includes(o generation) bool { return g.ID == o.ID && g.Number >= o.Number }
 
 func (g generation) writeTo(file *os.File) error {
-	_, err := file.WriteAt(fmt.Appendf(nil, markerFormat, g.ID, g.Number, g.indexNumber), 0)
+	_, err := file.WriteAt(fmt.Appendf(nil, markerFormat, g.ID, g.Number, g.indexNumber, g.node), 0)
 	return err
 }
 
 // readGeneration returns zero for a marker that holds no generation, such as an empty one.
 func readGeneration(file *os.File) (g generation, err error) {
-	text, err := io.ReadAll(io.LimitReader(file, 64))
-	if n, _ := fmt.Sscanf(string(text), "%x %x\n%x\n", &g.ID, &g.Number, &g.indexNumber); n < 2 { // earlier builds wrote two
+	text, err := io.ReadAll(io.LimitReader(file, 512))
+	if n, _ := fmt.Sscanf(string(text), "%x %x\n%x\nnode %s\n", &g.ID, &g.Number, &g.indexNumber, &g.node); n < 2 { // earlier builds wrote two
 		return generation{}, err
 	}
 	return g, err
@@ -57,7 +58,7 @@ type origin uint8
 const (
 	sameFolder  origin = iota
 	currentCopy        // made after the last recorded change, but perhaps incomplete
-	oldCopy            // or an empty disk, or the folder of another node
+	oldCopy            // or an empty disk
 	lostIndex          // the folder has been synced, but the index is new, or from a snapshot
 )
 
@@ -121,16 +122,26 @@ func (s *session) refuseOldCopy(found generation) error {
 	return err
 }
 
-// checkMarker fails if the marker is missing or has gone back, as after zfs rollback.
+// errOtherNode refuses the disk of another node. It may have files that no other disk has, and the
+// repair of an old copy would revert them.
+var errOtherNode = errors.New("its disk belongs to the node")
+
+// checkMarker fails if the marker is missing, is that of another node, or has gone back, as after
+// zfs rollback. The marker that a folder had when it was new on this node may name any node.
 func (s *session) checkMarker(root *tree.Dir) error {
 	g := &s.generations
 	g.mu.Lock() // a read during a write could see half a number
 	defer g.mu.Unlock()
 	found, err := s.generationIn(root)
-	if err == nil && g.written.ID != 0 && !found.includes(g.written) {
+	switch {
+	case err != nil:
+		return err
+	case found.node != "" && found.node != s.engine.opts.Name && !s.terms.get().hasMarker(s.markerFile()):
+		return fmt.Errorf("%w %.64q", errOtherNode, found.node)
+	case g.written.ID != 0 && !found.includes(g.written):
 		return errOldCopy
 	}
-	return err
+	return nil
 }
 
 // raiseMarker writes the next generation into the marker, unless the marker has gone back.
@@ -151,6 +162,7 @@ func (s *session) raiseMarker(root *tree.Dir) (generation, error) {
 		return generation{}, cmp.Or(err, errOldCopy)
 	}
 	next.Number, next.indexNumber = next.Number+1, max(next.indexNumber, g.indexNumber)
+	next.node = s.engine.opts.Name
 	if err := next.writeTo(file); err != nil {
 		return generation{}, err
 	}
@@ -244,7 +256,7 @@ func (f *folder) createMarker(number uint64) error {
 		return f.explain(err)
 	}
 	defer root.Remove(temp) // if it was not renamed
-	first := generation{ID: rand.Uint64() | 1, Number: number}
+	first := generation{ID: rand.Uint64() | 1, Number: number, node: f.engine.opts.Name}
 	if err := root.Create(temp, tree.Meta{Mode: 0o644, UID: -1, GID: -1}, first.writeTo); err != nil {
 		return f.explain(err)
 	}
@@ -307,6 +319,10 @@ func (f *folder) explain(err error) error {
 			"If a cleanup or rsync --delete has deleted the marker, make it exclude %[2]s. "+
 			"Then, or if the files are lost, create a new marker. That fetches the files from the other nodes, "+
 			"and undoes the changes since the marker went missing, even on the active node: %[3]s", marker, folders.MarkerDir, folders.MarkerCommand(marker))
+	case errors.Is(err, errOtherNode):
+		err = fmt.Errorf("%w. Save what the application has written there meanwhile, and mount this node's own disk. "+
+			"To keep this disk instead, first save the files that no other node has, because they can be reverted. Then run: rm %s && %s",
+			err, marker, folders.MarkerCommand(marker))
 	case errors.Is(err, syscall.EROFS):
 		err = fmt.Errorf("%w. Mount it writable. "+
 			"Then, or if the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)

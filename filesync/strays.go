@@ -41,7 +41,7 @@ func (f *folder) hasArrived(s stray) bool {
 	return e.State == replica.Present && e.ModTime == s.ModTime
 }
 
-// noteStrays searches a folder that has no marker, if the application may write to it.
+// noteStrays searches a folder that lacks this node's marker, if the application may write to it.
 func (s *session) noteStrays() {
 	phase := s.terms.phase(s.engine.opts.Term())
 	if phase == termClosed {
@@ -53,7 +53,13 @@ func (s *session) noteStrays() {
 	}
 	defer root.Close()
 	info, err := root.Stat(".")
-	if _, noMarker := s.generationIn(root); err != nil || !tree.IsMissing(noMarker) {
+	if err != nil {
+		return
+	}
+	since := s.terms.get().Since - int64(clockTick) // when the right disk was last scanned
+	if err := s.checkMarker(root); errors.Is(err, errOtherNode) {
+		since = s.markerTime().Add(clockTick).UnixNano() // that node wrote the earlier files
+	} else if !tree.IsMissing(err) {
 		return
 	}
 	// The application may have removed some. After a hand-over, an operator has moved them aside.
@@ -61,13 +67,13 @@ func (s *session) noteStrays() {
 	if s.lastSearch.root == info.ID && phase == termServing {
 		outdated = s.lastSearch.found
 	}
-	s.lastSearch = straySearch{info.ID, s.findStrays(root)}
+	s.lastSearch = straySearch{info.ID, s.findStrays(root, since)}
 	s.updateStrays(outdated, s.lastSearch.found)
 }
 
-// findStrays returns the files that have changed since the right disk was last scanned.
-func (s *session) findStrays(root *tree.Dir) (found []stray) {
-	since, names := s.terms.get().Since-int64(clockTick), []string{"."}
+// findStrays returns the files that have changed since a time, in Unix nanoseconds.
+func (s *session) findStrays(root *tree.Dir, since int64) (found []stray) {
+	names := []string{"."}
 	for i := 0; i < len(names); i++ {
 		switch info, stamp, _ := s.stat(root, names[i]); {
 		case stamp == 0:
