@@ -217,7 +217,9 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 	if err != nil {
 		return nil, err
 	}
-	if !versions.Reach {
+	if versions.Reach {
+		p.warnOfLostVersions(versions.Lacks(before, after))
+	} else {
 		before = p.withVanished(ctx, before)
 	}
 	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
@@ -258,6 +260,16 @@ func (p *past) allVersions(ctx context.Context) (backups.Versions, error) {
 			"A file that came and went between two backups may then be left out; a consistent point avoids that")
 	}
 	return all, nil
+}
+
+// warnOfLostVersions gets the files whose versions are known to be missing. Other files may then be
+// missing without a trace.
+func (p *past) warnOfLostVersions(files []cluster.FileVersion) {
+	files = slices.DeleteFunc(files, backup.MatchIgnored(append(p.ignored(), backup.IgnoredBy(p.Host.Host))))
+	if len(files) > 0 {
+		p.Show.Note(fmt.Sprintf("warning: the managers lack the versions of %s, such as %q. So the restore may leave out files "+
+			"that are newer than the backup before; a consistent point avoids that", cluster.Plural(len(files), "file"), files[0].Path))
+	}
 }
 
 // ignored has the patterns of both backups, because they may have changed at any time between them.

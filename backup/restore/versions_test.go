@@ -159,3 +159,23 @@ func TestRestoreToBeforeTheStandbyJoined(t *testing.T) {
 		t.Errorf("the file stays: %t; the list of files in doubt is %q; the restore says %q", exists(changed), kept.InDoubt, said)
 	}
 }
+
+// The standby was reverted, or an operator has deleted its versions to make room.
+func TestRestoreWarnsOfLostVersions(t *testing.T) {
+	t.Parallel()
+	j, store := newBusyFile(t, "127.71.14.43")
+	warns := func() bool {
+		from, err := j.open(t.Context())
+		must(t, err)
+		_, err = from.files(t.Context())
+		must(t, err)
+		return strings.Contains(j.Show.(*notes).text, `versions of 1 file, such as "/data/log"`)
+	}
+	if warns() {
+		t.Fatal("it warns although the standby has all versions")
+	}
+	must(t, os.RemoveAll(store.Dir))
+	if !warns() {
+		t.Errorf("the restore says only %q", j.Show.(*notes).text)
+	}
+}

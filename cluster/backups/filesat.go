@@ -29,26 +29,6 @@ func (l Listing) isChangedDir(f cluster.FileVersion) bool {
 // standby that replaces a file late.
 const scanTime = time.Hour
 
-// Versions is what file-sync has kept of replaced and removed files.
-type Versions struct {
-	Kept    []cluster.FileVersion
-	Folders []cluster.FilePath // the synced ones, without the paths under config:
-	Reach   bool               // they reach back to the time of the restore; see VersionsReach
-}
-
-// VersionsReach reports whether file-sync still keeps what was replaced since a time. Only a
-// standby keeps versions, so two of the managers must have been members all along.
-func VersionsReach(v cluster.View, joinedSince []string, since, now time.Time) bool {
-	return len(v.Managers())-len(joinedSince) > 1 && now.Sub(since) < cluster.KeepVersionsFor
-}
-
-// JoinedManagers returns the present managers whose join is among the events.
-func JoinedManagers(v cluster.View, events []cluster.Event) []string {
-	return slices.DeleteFunc(v.Managers(), func(name string) bool {
-		return !slices.ContainsFunc(events, func(e cluster.Event) bool { return e.Kind == cluster.EventJoined && e.Node == name })
-	})
-}
-
 // FilesAt returns the files at a time, and the names that are in doubt, both sorted by path. It
 // gets the listings before and after that time.
 //

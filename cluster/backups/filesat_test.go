@@ -201,19 +201,6 @@ func TestFilesAtAConsistentPoint(t *testing.T) {
 	}
 }
 
-func TestVersionsReach(t *testing.T) {
-	_, v := trio()
-	if !VersionsReach(v, nil, minute(-60), noon) || VersionsReach(v, nil, noon.AddDate(0, 0, -8), noon) {
-		t.Error("a trio has the versions of seven days")
-	}
-	if !VersionsReach(v, []string{"c"}, minute(-60), noon) || VersionsReach(v, []string{"b", "c"}, minute(-60), noon) {
-		t.Error("a trio has them after one manager has joined, but not after two")
-	}
-	if v.Nodes = map[string]cluster.Node{"a": v.Nodes["a"]}; VersionsReach(v, nil, minute(-60), noon) {
-		t.Error("a single manager has no versions")
-	}
-}
-
 func TestDiff(t *testing.T) {
 	owned := func(f cluster.FileVersion, user string, uid int) cluster.FileVersion {
 		f.Owner = &cluster.FileOwner{User: user, UID: uid}
