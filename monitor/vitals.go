@@ -28,7 +28,8 @@ type vitals struct {
 	host *node.Host
 	last cluster.Vitals
 
-	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
+	measuring <-chan []cluster.Disk                // nil unless a measurement is under way
+	backups   atomic.Pointer[cluster.BackupReport] // set by watchBackups
 }
 
 // publish writes the vitals when they are due, or when the monitor's own state has changed.
@@ -82,8 +83,24 @@ func (v *vitals) jobs() cluster.JobsReport {
 	return report
 }
 
-// disks returns each file system that the node needs, once.
-func (v *vitals) disks() (disks []cluster.Disk) {
+// disks returns the last measurement while a disk hangs, so that the monitor still sends alerts.
+func (v *vitals) disks() []cluster.Disk {
+	if v.measuring == nil {
+		result := make(chan []cluster.Disk, 1)
+		go func() { result <- v.measureDisks() }()
+		v.measuring = result
+	}
+	select {
+	case disks := <-v.measuring:
+		v.measuring = nil
+		return disks
+	case <-time.After(time.Second):
+		return v.last.Disks
+	}
+}
+
+// measureDisks returns each file system that the node needs, once.
+func (v *vitals) measureDisks() (disks []cluster.Disk) {
 	var paths []string
 	if v.host.Record.Node.Kind.HasDatabase() {
 		paths = append(paths, v.host.Config.Postgres.DataDir)

@@ -1,14 +1,17 @@
 package monitor
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"runtime"
 	"strings"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -61,7 +64,36 @@ func TestTheDiskOfTheVersionsIsMeasured(t *testing.T) {
 	if err := os.Symlink(otherDisk, filepath.Join(dir, "versions")); err != nil { // a mount needs root
 		t.Fatal(err)
 	}
-	if disks := v.disks(); len(disks) != 2 || disks[1].Path != "/var/lib/understudy/file-sync/versions" {
+	if disks := v.measureDisks(); len(disks) != 2 || disks[1].Path != "/var/lib/understudy/file-sync/versions" {
 		t.Errorf("the disks are %+v", disks)
+	}
+}
+
+// A FUSE mount without a server hangs as a dead NFS server does.
+func TestAHungDiskDoesNotStopTheMonitor(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	v, folder := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}, t.TempDir()
+	v.host.Config.Files = []config.Folder{{Path: folder}}
+	v.last.Disks = v.measureDisks()
+	fuse, err := unix.Open("/dev/fuse", unix.O_RDWR|unix.O_CLOEXEC, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _, _ = unix.Close(fuse), unix.Unmount(folder, unix.MNT_DETACH) }()
+	if err := unix.Mount("hung", folder, "fuse", 0, fmt.Sprintf("fd=%d,rootmode=40000,user_id=0,group_id=0", fuse)); err != nil {
+		t.Fatal(err)
+	}
+	result := make(chan []cluster.Disk, 1)
+	go func() { result <- v.disks() }()
+	select {
+	case disks := <-result:
+		if len(disks) != 1 {
+			t.Errorf("got %+v, want the last measurement", disks)
+		}
+	case <-time.After(30 * time.Second):
+		t.Error("the monitor hangs with the disk")
 	}
 }
