@@ -69,6 +69,9 @@ func contents(t *testing.T, deb, rpm string) {
 			}
 		}
 	}
+	if !slices.Contains(files, "/usr/share/dbus-1/system.d/understudy.conf") {
+		t.Error("there is no policy for D-Bus")
+	}
 	for _, file := range files {
 		if strings.Contains(file, "postgresql@") || file == "/etc/understudy/understudy.yaml" {
 			t.Errorf("%s would take effect before a cluster is started", file)

@@ -19,7 +19,8 @@ const (
 // the given name. It closes when ctx ends.
 //
 // Any local user may send any signal. A match rule with sender= does not keep those out, because
-// the bus delivers a signal that has a destination regardless of the rules.
+// the bus delivers a signal that has a destination regardless of the rules. The policy in
+// packaging/dbus does, but only for the user understudy.
 func connectTo(ctx context.Context, name string) (*godbus.Conn, error) {
 	filter := &senderFilter{signalQueue: godbus.NewSequentialSignalHandler().(signalQueue), name: name}
 	conn, err := godbus.ConnectSystemBus(godbus.WithContext(ctx), godbus.WithSignalHandler(filter))

@@ -4,7 +4,11 @@ import (
 	"context"
 	"errors"
 	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
 	"testing"
+	"time"
 
 	godbus "github.com/godbus/dbus/v5"
 )
@@ -38,7 +42,7 @@ func forge(t *testing.T, path godbus.ObjectPath, face, member string, body ...an
 	}
 	send("", path, face, member, body...)
 	for _, to := range names() {
-		if to[0] != ':' {
+		if to[0] != ':' || to == conn.Names()[0] {
 			continue
 		}
 		for _, name := range []string{"org.freedesktop.login1", "org.freedesktop.systemd1"} {
@@ -122,4 +126,71 @@ func TestForgedSignalsAreIgnored(t *testing.T) {
 			}
 		}
 	})
+}
+
+// packagedPolicy includes the package's policy, for the user who runs the test.
+func packagedPolicy(t *testing.T) string {
+	t.Helper()
+	text, err := os.ReadFile("../packaging/dbus/understudy.conf")
+	file := filepath.Join(t.TempDir(), "understudy.conf")
+	own := strings.ReplaceAll(string(text), `user="understudy"`, `user="`+strconv.Itoa(os.Geteuid())+`"`)
+	if err := errors.Join(err, os.WriteFile(file, []byte(own), 0o644)); err != nil {
+		t.Fatal(err)
+	}
+	return "<include>" + file + "</include>"
+}
+
+// countDescriptors returns how often this process has a file open.
+func countDescriptors(file string) (n int) {
+	links, _ := filepath.Glob("/proc/self/fd/*")
+	for _, link := range links {
+		if target, _ := os.Readlink(link); target == file {
+			n++
+		}
+	}
+	return n
+}
+
+// These signals do their harm in godbus, before senderFilter sees them.
+func TestForeignSignalsDoNotArrive(t *testing.T) {
+	file, err := os.Create(filepath.Join(t.TempDir(), "sent"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	for _, c := range []struct {
+		name, service string
+		body          any
+	}{
+		{"one that godbus cannot decode", systemdName, godbus.MakeVariantWithSignature(map[uint32]string{1: ""}, godbus.ParseSignatureMust("a{bs}"))},
+		{"one with a descriptor", logindName, godbus.UnixFD(file.Fd())},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			startBus(t, packagedPolicy(t))
+			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			defer cancel()
+			conn, err := connectTo(ctx, c.service)
+			if err != nil {
+				t.Fatal(err)
+			}
+			signals := make(chan *godbus.Signal)
+			conn.Signal(signals)
+			forge(t, "/x", "x.x", "Forged", c.body)
+			if err := conn.AddMatchSignal(godbus.WithMatchMember("True")); err != nil {
+				t.Fatalf("the connection is lost: %v", err)
+			}
+			if n := countDescriptors(file.Name()) - 1; n != 0 {
+				t.Errorf("%d descriptors stay open", n)
+			}
+
+			service, err := godbus.ConnectSystemBus(godbus.WithContext(ctx))
+			if err != nil {
+				t.Fatal(err)
+			}
+			_, err = service.RequestName(c.service, 0)
+			if err := errors.Join(err, service.Emit("/x", "x.x.True")); err != nil || <-signals == nil {
+				t.Errorf("the signal of %s has not arrived: %v", c.service, err)
+			}
+		})
+	}
 }

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -61,13 +62,14 @@ func held(t *testing.T, lock *os.File) bool {
 }
 
 // startBus starts a bus, makes it this process's system bus, and connects to it.
-func startBus(t *testing.T) (conn *godbus.Conn, stop func()) {
+func startBus(t *testing.T, policies ...string) (conn *godbus.Conn, stop func()) {
 	t.Helper()
 	dir := t.TempDir()
 	address := "unix:path=" + filepath.Join(dir, "bus")
 	conf := filepath.Join(dir, "bus.conf")
 	text := `<busconfig><type>session</type><listen>` + address + `</listen><auth>EXTERNAL</auth>
-<policy context="default"><allow send_destination="*" eavesdrop="true"/><allow eavesdrop="true"/><allow own="*"/></policy></busconfig>`
+<policy context="default"><allow send_destination="*" eavesdrop="true"/><allow eavesdrop="true"/><allow own="*"/></policy>` +
+		strings.Join(policies, "") + `</busconfig>`
 	if err := os.WriteFile(conf, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
 	}
