@@ -1,11 +1,14 @@
 package filesync
 
 import (
+	"encoding/binary"
 	"errors"
 	"os"
 	"path/filepath"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // The application's user can rename a file that it cannot read onto a temporary file. If that file
@@ -39,5 +42,34 @@ func TestAFileThatReplacesATemporaryFileIsNotChanged(t *testing.T) {
 	must(t, err)
 	if info.Mode() != 0o600 || b.read("x") != "public" {
 		t.Errorf("the key has the mode %v, and x on b holds %q", info.Mode(), b.read("x"))
+	}
+}
+
+// Only its directory protects the key. A temporary file already has the data and the final mode.
+func TestADirectoryIsClosedBeforeItsFilesArrive(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("dir/x", "public")
+	must(t, os.Chmod(a.path("dir"), 0o755))
+	a.sendTo(b)
+	b.stop()
+	must(t, os.Chmod(a.path("dir"), 0o700))
+	a.write("dir/key", "secret")
+	must(t, a.engine.folders[0].catchUp(t.Context(), false))
+
+	events, err := unix.InotifyInit1(unix.IN_CLOEXEC | unix.IN_NONBLOCK)
+	must(t, err)
+	defer unix.Close(events)
+	_, err = unix.InotifyAddWatch(events, b.path("dir"), unix.IN_ATTRIB|unix.IN_CREATE)
+	must(t, err)
+	b.run()
+	a.sendTo(b)
+	text := make([]byte, 4096)
+	_, err = unix.Read(events, text)
+	must(t, err)
+	var first unix.InotifyEvent
+	_, err = binary.Decode(text, binary.NativeEndian, &first)
+	must(t, err)
+	if first.Mask&unix.IN_CREATE != 0 {
+		t.Error("the key was written while its directory was still open")
 	}
 }

@@ -112,6 +112,7 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 	var bytes int64
 	taken := map[string]bool{}  // several files may ask for the same directory
 	inodes := map[uint64]bool{} // the step for one hard link voids those for the others
+	dirs := map[string]bool{}   // those that get another mode or owner
 	for ; len(todo) > 0 && len(jobs) < batchFiles && bytes < batchBytes; todo = todo[1:] {
 		var step replica.Step
 		p.with(func(r *replica.Replica) { step = r.Decide(todo[0]) })
@@ -126,6 +127,12 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 			p.retries[step.New.Name] = r
 			continue
 		}
+		if hasNewData(step) && isBelowAny(step.New.Name, dirs) {
+			break // the directory may be all that protects the temporary file
+		}
+		if step.Old.IsDir() && step.New.IsDir() && !step.Old.Equal(step.New.Content) {
+			dirs[step.New.Name] = true
+		}
 		taken[step.New.Name] = true
 		if step.Old.State == replica.Present && step.Old.Inode != 0 {
 			inodes[step.Old.Inode] = true
@@ -133,6 +140,19 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 		jobs, bytes = append(jobs, &job{Step: step, session: p.session}), bytes+step.Old.Size+step.New.Size
 	}
 	return jobs, todo
+}
+
+func hasNewData(s replica.Step) bool {
+	return s.New.State == replica.Present && (s.Old.State != replica.Present || !s.Old.SameData(s.New.Content))
+}
+
+func isBelowAny(name string, dirs map[string]bool) bool {
+	for dir := path.Dir(name); len(dirs) > 0 && dir != "."; dir = path.Dir(dir) {
+		if dirs[dir] {
+			return true
+		}
+	}
+	return false
 }
 
 func (p *puller) noteResult(j *job, last retry) {
