@@ -139,7 +139,7 @@ func (a *autoHandOver) requestFor(ctx context.Context, fault election.Fault) req
 		target = a.firstStandby(ctx, cures)
 	}
 	// The files do not hold this up. This node lives, so its successor merges them.
-	return request{target: target, why: why, skipFiles: true}
+	return request{target: target, why: why, skipFiles: true, fault: true}
 }
 
 // describe says what fails. For the application it returns "" while the services check passes:

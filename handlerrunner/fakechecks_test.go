@@ -42,6 +42,11 @@ var applicationCommands = map[string]func(*world, *host, []string) error{
 		h.check.Store(&fakeCheck{passesAt: time.Now().Add(d)})
 		return err
 	},
+	"break-table": func(_ *world, h *host, _ []string) error { // PostgreSQL can neither read nor write its file
+		h.check.Store(&fakeCheck{fails: "always"})
+		h.pg.failsCheckpoints, h.pg.failStarts = true, 1000
+		return nil
+	},
 	"query-takes": func(_ *world, h *host, args []string) (err error) {
 		h.units.queryTakes, err = time.ParseDuration(args[0])
 		return err

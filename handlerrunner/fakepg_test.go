@@ -85,6 +85,7 @@ type fakePG struct {
 	refusedRewinds          int
 	hangs                   bool          // a fast shutdown does not end
 	checkpoints             time.Duration // how long one takes
+	failsCheckpoints        bool          // also the one at its shutdown
 	failPromotes            int
 	failStarts              int
 	inconsistent            bool          // was rebuilt, and has no position until it streams
@@ -142,7 +143,7 @@ func (p *fakePG) stop(clean bool) {
 		return
 	}
 	p.h.w.flow()
-	p.running, p.primary, p.pending, p.cleanShutdown = false, false, nil, clean
+	p.running, p.primary, p.pending, p.cleanShutdown = false, false, nil, clean && !p.failsCheckpoints
 	p.outside, p.frozen, p.promotesLater = false, false, false
 	p.closeStreams()
 	p.h.w.flow()
@@ -309,6 +310,9 @@ func (p *fakePG) Checkpoint(ctx context.Context) error {
 	defer p.h.w.mu.Unlock()
 	if !p.running {
 		return cluster.ErrNotRunning
+	}
+	if p.failsCheckpoints {
+		return errors.New("checkpoint request failed")
 	}
 	p.quorum = p.walsenders
 	return nil

@@ -48,6 +48,7 @@ type request struct {
 	skipFiles bool   // do not wait until the successor has every file
 	manual    bool   // an operator's command has asked
 	failback  bool   // the target is the preferred primary, and nothing fails here
+	fault     bool   // the application or a folder fails here
 
 	stoppedBy time.Time // ends the wait for the leader units and their files; zero unless the host shuts down
 	refused   error     // of the check before a shutdown, which has no time for another
@@ -100,7 +101,11 @@ func (h *handOver) to(ctx context.Context, r request) error {
 	// A checkpoint now shortens the one at shutdown, which is part of the outage. It may take long,
 	// so it must not run in the driver, which watches the lease.
 	if err := h.Postgres.Checkpoint(ctx); err != nil {
-		return fmt.Errorf("hand over: %w", err)
+		// The fault may have the same cause, such as a table's file that PostgreSQL cannot open.
+		if !r.fault || !h.standbysSuffice() {
+			return fmt.Errorf("hand over: %w", err)
+		}
+		h.Log.Warn("no checkpoint before the hand-over", "error", err)
 	}
 	if err := retryWithoutConsul(ctx, func() error { return h.submit(ctx, r) }); err != nil || r.target == "" {
 		return err

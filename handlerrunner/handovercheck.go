@@ -149,6 +149,14 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	return r, nil
 }
 
+// standbysSuffice reports whether the connected standbys can elect a successor and let it open,
+// even if this node's PostgreSQL crashes at its shutdown and never starts again.
+func (h *handOver) standbysSuffice() bool {
+	view := h.view.get()
+	connected := slices.DeleteFunc(h.db.cached().FlushedUpTo(1), func(name string) bool { return !slices.Contains(view.Sync.Members, name) })
+	return view.Sync.Enough(connected) && (view.SyncMode() != cluster.Strict || len(connected) > view.Sync.K)
+}
+
 // worseThanHere names a part of the application that works on this node and not on the reporting
 // one, or returns "". Units in maintenance count too, because clients use them.
 func (h *handOver) worseThanHere(r cluster.Report) string {
