@@ -131,10 +131,13 @@ func (a *autoHandOver) requestFor(ctx context.Context, fault election.Fault) req
 		return request{}
 	}
 	cures := func(r cluster.Report) bool { return fault.IsCuredBy(r, a.Files(), a.view.get().Maintenance()) }
-	var target string
-	if fault == election.FolderFault { // a standby that has every file comes first
-		target = a.firstStandby(ctx, func(r cluster.Report) bool { return cures(r) && election.MissingChanges(r, a.Files()) == 0 })
+	comesFirst := func(r cluster.Report) bool {
+		if fault == election.FolderFault {
+			return election.MissingChanges(r, a.Files()) == 0
+		}
+		return r.Warning == "" && r.Files.KeepsUp()
 	}
+	target := a.firstStandby(ctx, func(r cluster.Report) bool { return cures(r) && comesFirst(r) })
 	if target == "" {
 		target = a.firstStandby(ctx, cures)
 	}

@@ -351,6 +351,11 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"fill-folder":  func(_ *world, h *host, _ []string) error { h.folderFull.Store(true); return nil },
 	"no-file-sync": func(_ *world, h *host, _ []string) error { h.noFileSync.Store(true); return nil },
 	"lack-file":    func(_ *world, h *host, _ []string) error { h.lacksFiles.Add(1); return nil },
+	"lack-backlog": func(_ *world, h *host, _ []string) error {
+		h.lacksFiles.Store(100_000)
+		h.filesAgeMs.Store(time.Hour.Milliseconds())
+		return nil
+	},
 	"delete-state": func(w *world, h *host, _ []string) error { return os.Remove(filepath.Join(w.dir, h.name+".json")) },
 	"refuse-state": func(w *world, h *host, _ []string) error { // a folder takes the state file's place
 		file := filepath.Join(w.dir, h.name+".json")

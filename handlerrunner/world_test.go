@@ -97,6 +97,7 @@ type host struct {
 	folderFull atomic.Bool
 	noFileSync atomic.Bool
 	lacksFiles atomic.Int32
+	filesAgeMs atomic.Int64 // of the oldest one that it lacks
 	snapshot   diskSnapshot
 
 	handler *Handler
@@ -394,7 +395,7 @@ func (h *host) files() cluster.FilesReport {
 		}
 		return cluster.FilesReport{At: time.Now(), Complete: cluster.No, Broken: true, Problem: "the marker is missing", Peers: peers}
 	}
-	lacks := cluster.FilesLag{Changes: int(h.lacksFiles.Load())}
+	lacks := cluster.FilesLag{Changes: int(h.lacksFiles.Load()), AgeMs: h.filesAgeMs.Load()}
 	return cluster.FilesReport{At: time.Now(), Complete: cluster.TriOf(lacks.Changes == 0), Lacks: lacks}
 }
 
