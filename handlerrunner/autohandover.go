@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -20,6 +21,8 @@ const (
 	failbackPeriod = 2 * time.Second
 	// handOverTimeout bounds a hand-over, whose checkpoint may take long.
 	handOverTimeout = 10 * time.Minute
+	// explainEvery is how often the log says why a fault causes no hand-over.
+	explainEvery = 30 * time.Second
 )
 
 // autoHandOver starts the hand-overs that no operator asks for: back to the preferred primary, and
@@ -36,6 +39,8 @@ type autoHandOver struct {
 	// triedAt has the targets for which this node stepped down after a fault, and which have not
 	// opened since. They cannot report that try themselves. Only watchFaults uses it.
 	triedAt map[string]time.Time
+
+	explainedAt time.Time // see explainEvery; only for watchFaults
 }
 
 // watchPreferred hands over to the preferred primary when that is due, until ctx ends. Standbys
@@ -137,9 +142,13 @@ func (a *autoHandOver) requestFor(ctx context.Context, fault election.Fault) req
 		}
 		return r.Warning == "" && r.Files.KeepsUp()
 	}
-	target := a.firstStandby(ctx, func(r cluster.Report) bool { return cures(r) && comesFirst(r) })
+	target, refusals := a.firstStandby(ctx, func(r cluster.Report) bool { return cures(r) && comesFirst(r) })
 	if target == "" {
-		target = a.firstStandby(ctx, cures)
+		target, refusals = a.firstStandby(ctx, cures)
+	}
+	if len(refusals) > 0 && time.Since(a.explainedAt) >= explainEvery {
+		a.explainedAt = time.Now()
+		a.Log.Warn("no standby can take over after a fault", "fault", why, "reason", strings.Join(refusals, "; "))
 	}
 	// The files do not hold this up. This node lives, so its successor merges them.
 	return request{target: target, why: why, skipFiles: true, fault: true}
@@ -178,25 +187,36 @@ func (a *autoHandOver) leave(ctx context.Context, fault election.Fault, r reques
 	}
 }
 
-// firstStandby returns the most preferred standby that can take over and is suitable, or "". One
-// with a warning or stale files comes last. One that has failed to take over has had its try.
-func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.Report) bool) string {
+// firstStandby returns the most preferred standby that can take over and is suitable, or else why
+// none is. One with a warning or stale files comes last. One that has failed to take over has had
+// its try.
+func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.Report) bool) (target string, refusals []string) {
 	view, db := a.view.get(), a.db.cached()
+	if db.Primary != cluster.Yes { // checkTarget would blame their lag
+		return "", []string{"PostgreSQL on " + a.Node + " does not report its standbys"}
+	}
 	var withWarning string
 	for _, name := range election.ByPreference(view, a.otherManagers(view)) {
 		if time.Since(a.triedAt[name]) < failureMemory {
+			refusals = append(refusals, name+" has recently failed to take over")
 			continue
 		}
 		try, cancel := context.WithTimeout(ctx, requestTimeout)
 		r, err := a.handOver.checkTarget(try, view, db, name)
 		cancel()
-		if err != nil || !suitable(r) {
-			continue
+		switch {
+		case err != nil:
+			refusals = append(refusals, err.Error())
+		case !suitable(r):
+			refusals = append(refusals, name+" would not do better")
+		case r.Warning == "" && r.Files.StaleReason(a.HasFolders) == "":
+			return name, nil
+		default:
+			withWarning = cmp.Or(withWarning, name)
 		}
-		if r.Warning == "" && r.Files.StaleReason(a.HasFolders) == "" {
-			return name
-		}
-		withWarning = cmp.Or(withWarning, name)
 	}
-	return withWarning
+	if withWarning != "" {
+		return withWarning, nil
+	}
+	return "", refusals
 }

@@ -199,6 +199,8 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 		return cluster.Database{Complete: cluster.No, SystemID: "2"}, errors.New("the role does not exist")
 	case !p.running:
 		return cluster.Database{Complete: complete}, cluster.ErrNotRunning
+	case p.primary && !p.complete:
+		return cluster.Database{Complete: complete}, errors.New("could not open global/pg_control")
 	case p.stopping:
 		return cluster.Database{Complete: complete}, errors.New("the database system is shutting down")
 	case p.inconsistent, time.Now().Before(p.readyAt):
