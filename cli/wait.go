@@ -67,16 +67,16 @@ func waitNodes(c *urfave.Context) error {
 	})
 }
 
-// waitForCatchUp waits until the nodes have the active node's current WAL and keep up with its
-// files.
+// waitForCatchUp waits until the nodes have replayed the active node's current WAL and keep up with
+// its files.
 func (m *member) waitForCatchUp(ctx context.Context, view cluster.View, active cluster.Node, names []string) error {
-	now, err := m.peers.Report(ctx, active)
+	upTo, err := currentLSN(ctx, func() (cluster.Report, error) { return m.peers.Report(ctx, active) })
 	if err != nil {
-		return fmt.Errorf("ask %s, the active node: %w", active.Name, err)
+		return fmt.Errorf("ask %s, the active node, for its WAL position: %w", active.Name, err)
 	}
 	lacking := []string{"no node has answered"}
 	err = wait.Until(ctx, 250*time.Millisecond, func() (bool, error) {
-		if found := m.lacking(ctx, view, now.Position.LSN, names); ctx.Err() == nil {
+		if found := m.lacking(ctx, view, upTo, names); ctx.Err() == nil {
 			lacking = found
 		}
 		return len(lacking) == 0, nil
@@ -85,6 +85,21 @@ func (m *member) waitForCatchUp(ctx context.Context, view cluster.View, active c
 		return fmt.Errorf("%w: %s", err, strings.Join(lacking, "; "))
 	}
 	return nil
+}
+
+// currentLSN returns a node's end of WAL, as observed after this call began. A report has only the
+// last observation, which may be older than the caller's commit.
+func currentLSN(ctx context.Context, report func() (cluster.Report, error)) (wal.LSN, error) {
+	var r cluster.Report
+	var began time.Time // by that node's clock
+	err := wait.Until(ctx, 100*time.Millisecond, func() (_ bool, err error) {
+		if r, err = report(); err != nil {
+			return false, err
+		}
+		began = cmp.Or(began, r.Clock)
+		return r.Position.LSN > 0 && (r.ObservedAt.IsZero() || r.ObservedAt.After(began)), nil
+	})
+	return r.Position.LSN, err
 }
 
 // lacking describes each node that lacks files, or WAL up to upTo.
@@ -114,6 +129,8 @@ func lacks(kind cluster.Kind, r cluster.Report, upTo wal.LSN) string {
 		return fmt.Sprintf("is %s, and does not stream: %s", r.State, cmp.Or(r.Reason, "see 'understudy cluster status'"))
 	case kind == cluster.Manager && r.Position.LSN < upTo:
 		return fmt.Sprintf("is %d bytes behind", upTo-r.Position.LSN)
+	case r.Streaming && r.Replayed > 0 && r.Replayed < upTo:
+		return fmt.Sprintf("has %d bytes to replay", upTo-r.Replayed)
 	case kind != cluster.Witness && !r.Files.KeepsUp():
 		return "does not have every file"
 	}

@@ -3,6 +3,7 @@ package cli
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -18,6 +19,8 @@ func TestLacks(t *testing.T) {
 		"the active node":                  {cluster.Manager, cluster.Report{Open: true, Position: at(120), Files: cluster.FilesReport{Complete: cluster.Yes}}, ""},
 		"a standby that has it all":        {cluster.Manager, cluster.Report{Streaming: true, Position: at(100), Files: cluster.FilesReport{Complete: cluster.Yes}}, ""},
 		"a standby behind":                 {cluster.Manager, cluster.Report{Streaming: true, Position: at(70), Files: cluster.FilesReport{Complete: cluster.Yes}}, "is 30 bytes behind"},
+		"a standby that still replays":     {cluster.Manager, cluster.Report{Streaming: true, Position: at(120), Replayed: 70, Files: cluster.FilesReport{Complete: cluster.Yes}}, "30 bytes to replay"},
+		"a standby that has replayed":      {cluster.Manager, cluster.Report{Streaming: true, Position: at(120), Replayed: 100, Files: cluster.FilesReport{Complete: cluster.Yes}}, ""},
 		"a standby that lacks a file":      {cluster.Manager, cluster.Report{Streaming: true, Position: at(100), Files: cluster.FilesReport{Complete: cluster.No}}, "every file"},
 		"a standby that does not know yet": {cluster.Manager, cluster.Report{Streaming: true, Position: at(100)}, "every file"},
 		"one that is rebuilt":              {cluster.Manager, cluster.Report{State: cluster.Rejoining, Position: at(100), Files: cluster.FilesReport{Complete: cluster.Yes}}, "is rejoining"},
@@ -27,6 +30,25 @@ func TestLacks(t *testing.T) {
 	} {
 		if got := lacks(c.kind, c.r, 100); got == "" != (c.want == "") || !strings.Contains(got, c.want) {
 			t.Errorf("%s: %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestCurrentLSN(t *testing.T) {
+	report := func(clock, observed int64, lsn wal.LSN) cluster.Report {
+		return cluster.Report{Clock: time.Unix(clock, 0), ObservedAt: time.Unix(observed, 0), Position: wal.Position{LSN: lsn}}
+	}
+	for name, reports := range map[string][]cluster.Report{
+		"observations from before the call": {report(10, 8, 70), report(11, 9, 80), report(12, 11, 100)},
+		"an observation that has failed":    {report(10, 9, 70), report(12, 11, 0), report(13, 12, 100)},
+		"a former version":                  {{Clock: time.Unix(10, 0), Position: wal.Position{LSN: 100}}},
+	} {
+		got, err := currentLSN(t.Context(), func() (r cluster.Report, _ error) {
+			r, reports = reports[0], reports[1:]
+			return r, nil
+		})
+		if got != 100 || err != nil {
+			t.Errorf("%s: got %d, %v; want 100", name, got, err)
 		}
 	}
 }

@@ -34,6 +34,8 @@ type Database struct {
 	InEffect Quorum       // synchronous_standby_names
 	Standbys []Downstream // on a primary
 
+	// ObservedAt is when handler-runner began this observation.
+	ObservedAt time.Time
 	// PID is that of the postmaster, also while it does not answer. It is zero if none runs, and for
 	// a server that understudy runs for itself.
 	PID int

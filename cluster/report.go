@@ -96,6 +96,10 @@ type Report struct {
 	// WatcherDown is set while consul-watcher's verdict is missing or stale.
 	WatcherDown bool `json:"watcher_down,omitempty"`
 
+	// ObservedAt and Replayed are those of Database. Former versions leave them zero.
+	ObservedAt time.Time `json:"observed_at,omitzero"`
+	Replayed   wal.LSN   `json:"replayed,omitempty"`
+
 	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
 	// ProgressIn is the epoch whose active node should keep waiting for this standby; see Progress.
 	ProgressIn Epoch `json:"progress_in,omitempty"`

@@ -80,6 +80,9 @@ func TestOneIsOpenAtATime(t *testing.T) {
 			if !r.Open || r.State != cluster.Active || r.Epoch != 2 || r.Cluster != "scenario" || r.LagBytes == nil || len(r.History) != 2 || len(r.Services) != 2 {
 				t.Errorf("b reports %+v, want it open and active in epoch 2", r)
 			}
+			if age := time.Since(r.ObservedAt); age > 2*tick {
+				t.Errorf("b reports an observation that is %s old", age)
+			}
 			if r := a.Report(t.Context()); r.Open || r.Epoch != 1 {
 				t.Errorf("a reports %+v, want it closed in epoch 1", r)
 			}

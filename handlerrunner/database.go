@@ -53,7 +53,9 @@ type localDatabase struct {
 // observe asks the server for its state, and caches the answer. What fails stays unknown.
 func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	try, cancel := context.WithTimeout(ctx, observeTimeout)
+	began := time.Now()
 	db, err := d.Postgres.Observe(try)
+	db.ObservedAt = began
 	d.silent = err != nil && try.Err() != nil && helperAnswered(db)
 	cancel()
 	if err != nil {
