@@ -217,16 +217,22 @@ func (m *member) change(ctx context.Context, node string, o cluster.Options) (ch
 			return nil, err
 		}
 	}
+	// A write that failed may have been applied. The retry then finds nothing to change.
+	keep := func(before, after cluster.Options) {
+		if diff := cluster.DiffOptions(node, before, after); len(diff) > 0 {
+			changed = diff
+		}
+	}
 	err = registry.Retry(ctx, func() error {
 		if node == "" {
 			before, after, err := m.reg.Store.SetOptions(ctx, o)
-			changed = cluster.DiffOptions("", before, after)
+			keep(before, after)
 			return err
 		}
 		return m.reg.Store.UpdateNode(ctx, node, func(n *cluster.Node) error {
 			before := n.Options
 			n.Options = before.With(o)
-			changed = cluster.DiffOptions(node, before, n.Options)
+			keep(before, n.Options)
 			return nil
 		})
 	})

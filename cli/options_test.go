@@ -1,14 +1,20 @@
 package cli
 
 import (
+	"encoding/json"
 	"errors"
+	"io"
 	"maps"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 func TestOptionsInEveryForm(t *testing.T) {
@@ -74,4 +80,40 @@ func TestAMisspeltPreferredPrimaryGetsAWarning(t *testing.T) {
 			t.Errorf("%q: got %q", name, got)
 		}
 	}
+}
+
+// A change that is missing from the log would make 'options rollback' undo the one before it.
+func TestChangeIsReportedAfterALostAnswer(t *testing.T) {
+	for _, node := range []string{"", "alpha"} {
+		m := &member{reg: consulThatLosesAnAnswer(t)}
+		got, err := m.change(t.Context(), node, cluster.Options{"priority": "5"})
+		if want := cluster.DiffOptions(node, nil, cluster.Options{"priority": "5"}); err != nil || !slices.Equal(got, want) {
+			t.Errorf("node %q: got %v, %v; want %v", node, got, err, want)
+		}
+	}
+}
+
+// consulThatLosesAnAnswer stores one value. It applies the first write, but reports a failure.
+func consulThatLosesAnAnswer(t *testing.T) *registry.Client {
+	t.Helper()
+	value, writes := []byte("{}"), 0
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodGet {
+			_ = json.NewEncoder(w).Encode([]map[string]any{{"Value": value}})
+			return
+		}
+		value, _ = io.ReadAll(r.Body)
+		if writes++; writes == 1 {
+			http.Error(w, "leadership lost while committing log", http.StatusInternalServerError)
+			return
+		}
+		_, _ = io.WriteString(w, "true")
+	}))
+	t.Cleanup(server.Close)
+	reg, err := registry.Open(registry.Config{Address: server.Listener.Addr().String()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(reg.Close)
+	return reg
 }
