@@ -43,7 +43,12 @@ func TestConsulIsPatched(t *testing.T) {
 	t.Run("no plain text to a server that announces no TLS", testServerWithoutTLS)
 	t.Run("no crash from relabeled gossip", testRelabeledGossip)
 	t.Run("one large gossip message at a time", testLargeGossip)
+	t.Run("anonymous writes", s.testAnonymousWrites)
+	t.Run("limits of transactions", s.testTransactionLimits)
+	t.Run("attacks on the lease", s.testLeaseAttacks) // last: it crashes a Consul without the edits
+}
 
+func (s *tlsServer) testAnonymousWrites(t *testing.T) {
 	// Consul would take this for a new name of the node, and delete the node with its sessions.
 	t.Run("no registration by a prefix of a node's ID", func(t *testing.T) {
 		const id = "0badc0de-1111-4222-8333-444455556666"
@@ -54,8 +59,24 @@ func TestConsulIsPatched(t *testing.T) {
 			t.Errorf("a registration without a token: got %v, want it refused", err)
 		}
 	})
+	t.Run("no empty registration without a token", func(t *testing.T) {
+		s.newLease(t) // registers the node
+		attack := &api.CatalogRegistration{Node: "active", SkipNodeUpdate: true}
+		if _, err := s.raw.Catalog().Register(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
+			t.Errorf("got %v, want it refused", err)
+		}
+	})
+	t.Run("no prepared query without a token", func(t *testing.T) {
+		attack := &api.PreparedQueryDefinition{Session: s.newLease(t), Service: api.ServiceQuery{Service: "x"}}
+		if _, _, err := s.raw.PreparedQuery().Create(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
+			t.Errorf("got %v, want it refused", err)
+		}
+	})
+}
 
-	// The servers apply an entry of Raft's log again when they restart, so a harmful one lasts.
+// testTransactionLimits tries to get harmful entries into Raft's log. Such an entry lasts, because
+// the servers apply it again when they restart.
+func (s *tlsServer) testTransactionLimits(t *testing.T) {
 	refuse := func(name, want, token string, ops ...object) {
 		t.Run(name, func(t *testing.T) {
 			if answer := s.transact(t, token, ops...); !strings.Contains(answer, want) {
@@ -78,22 +99,11 @@ func TestConsulIsPatched(t *testing.T) {
 		_, err := s.raw.KV().Put(&api.KVPair{Key: "u", Value: make([]byte, 512<<10)}, nil)
 		check(t, err)
 	})
+}
 
-	t.Run("no empty registration without a token", func(t *testing.T) {
-		s.newLease(t) // registers the node
-		attack := &api.CatalogRegistration{Node: "active", SkipNodeUpdate: true}
-		if _, err := s.raw.Catalog().Register(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
-			t.Errorf("got %v, want it refused", err)
-		}
-	})
-	t.Run("no prepared query without a token", func(t *testing.T) {
-		attack := &api.PreparedQueryDefinition{Session: s.newLease(t), Service: api.ServiceQuery{Service: "x"}}
-		if _, _, err := s.raw.PreparedQuery().Create(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
-			t.Errorf("got %v, want it refused", err)
-		}
-	})
-
-	// Each operation gets a new lease, so that one failure does not hide the next.
+// testLeaseAttacks tries to end the active node's session with a transaction. Each operation gets a
+// new lease, so that one failure does not hide the next.
+func (s *tlsServer) testLeaseAttacks(t *testing.T) {
 	attack := func(name, token string, op func(session string) object) {
 		t.Run(name, func(t *testing.T) {
 			session := s.newLease(t)
