@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"strconv"
-	"strings"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
@@ -32,12 +31,7 @@ type WALOffer struct {
 
 // CatchUpToken returns the token of a catch-up source that has promised epoch e. It is valid only
 // until that election ends.
-func CatchUpToken(e Epoch) FencingToken { return catchUpPrefix + e.FencingToken() }
-
-const catchUpPrefix = "l"
-
-// IsCatchUp reports whether the token comes from CatchUpToken.
-func (t FencingToken) IsCatchUp() bool { return strings.HasPrefix(string(t), catchUpPrefix) }
+func CatchUpToken(e Epoch) FencingToken { return "l" + e.FencingToken() }
 
 // Upstream is a node to stream WAL from, during one of its terms.
 type Upstream struct {

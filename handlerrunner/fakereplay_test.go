@@ -189,6 +189,13 @@ func (q *quorums) change(to cluster.Quorum, primary bool) error {
 	return nil
 }
 
+func (p *fakePG) PrepareCatchUp(context.Context) error {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	p.h.w.note(p.h.name, "prepares a WAL catch-up")
+	return nil
+}
+
 func (p *fakePG) PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) error {
 	return preparePromotion(ctx, p, t, nodes, q)
 }

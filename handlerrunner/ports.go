@@ -89,6 +89,8 @@ type Postgres interface {
 	// Detach stops receiving WAL until the next Follow, and returns the final position. If the
 	// error wraps cluster.ErrNotRunning, the server will not receive WAL when it starts either.
 	Detach(ctx context.Context) (wal.Position, error)
+	// PrepareCatchUp writes the segments of skipped timelines, so that this standby can send them.
+	PrepareCatchUp(ctx context.Context) error
 	// PreparePromotion is EnsureSlots, SetQuorum and AllowClients(false) on a standby, but faster.
 	PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) error
 	// SkipTimelines makes the next promotion skip n timelines.

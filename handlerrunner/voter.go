@@ -123,6 +123,9 @@ func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (c
 		view.Leader.Epoch >= epoch || v.db.followedEpoch() != 0 {
 		return cluster.WALOffer{}, fmt.Errorf("%s is not detached for epoch %d", v.Node, epoch)
 	}
+	if err := v.Postgres.PrepareCatchUp(ctx); err != nil { // most candidates do not need that segment
+		v.Log.Warn("could not write the segment of a skipped timeline; a WAL catch-up may fail", "error", err)
+	}
 	token := cluster.CatchUpToken(epoch)
 	if err := v.Postgres.EnsureSlots(ctx, token, []string{to}); err != nil {
 		return cluster.WALOffer{}, fmt.Errorf("offer WAL to %s: %w", to, err)

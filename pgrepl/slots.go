@@ -17,13 +17,8 @@ import (
 // ending their walsenders. It never touches slots that understudy did not create.
 //
 // An empty token means that this standby will follow the active node, and has nothing to export.
-// Its logical slots go too. With the token of a catch-up, it also calls prepareCatchUp.
+// Its logical slots go too.
 func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes []string) error {
-	if t.IsCatchUp() {
-		if err := r.prepareCatchUp(ctx); err != nil { // most candidates do not need that segment
-			r.cfg.Logger.Warn("could not write the segment of a skipped timeline; a WAL catch-up may fail", "error", err)
-		}
-	}
 	want := make([]string, len(nodes))
 	for i, n := range nodes {
 		want[i] = SlotName(t, n)

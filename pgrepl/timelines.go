@@ -107,9 +107,9 @@ func (r *Replication) writePlaceholderSegments(ctx context.Context, b backups.Br
 	return nil
 }
 
-// prepareCatchUp writes the placeholders' segments on a standby that offers its WAL. It has not
+// PrepareCatchUp writes the placeholders' segments on a standby that offers its WAL. It has not
 // received them, because PostgreSQL streams no empty timeline.
-func (r *Replication) prepareCatchUp(ctx context.Context) error {
+func (r *Replication) PrepareCatchUp(ctx context.Context) error {
 	at, err := r.sessions.identify(ctx)
 	if err != nil {
 		return err

@@ -146,6 +146,7 @@ func TestCatchUpAcrossAnEmptyTimeline(t *testing.T) {
 	must(t, err)
 	source := b.upstream()
 	source.FencingToken = cluster.CatchUpToken(2)
+	must(t, b.Replication.PrepareCatchUp(ctx))
 	must(t, b.Replication.EnsureSlots(ctx, source.FencingToken, []string{"node-c"}))
 	must(t, c.Replication.Follow(ctx, source))
 	waitFor(t, "c has both rows", func() bool { return c.query(t, countNotes) == "102" })

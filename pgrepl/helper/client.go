@@ -205,6 +205,11 @@ func (c *Client) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 	return run(ctx, c, "slots", slots{t, nodes}, quiet)
 }
 
+// PrepareCatchUp writes the segments of skipped timelines, so that this standby can send them.
+func (c *Client) PrepareCatchUp(ctx context.Context) error {
+	return run(ctx, c, "prepare-catch-up", none{}, quiet)
+}
+
 // PreparePromotion creates the slots, sets the quorum and denies clients.
 func (c *Client) PreparePromotion(ctx context.Context, t cluster.FencingToken, nodes []string, q cluster.Quorum) error {
 	return run(ctx, c, "prepare-promotion", promotion{slots{t, nodes}, q}, quiet)

@@ -145,6 +145,7 @@ func TestVerbs(t *testing.T) {
 	if err != nil || end.Timeline != began.Timeline {
 		t.Errorf("detached at %s: %v", end, err)
 	}
+	must(t, b.PrepareCatchUp(ctx))
 	b.SystemID = "1"
 	if err := b.Rewind(ctx, up, func(string) {}); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("rewind under a running server: %v", err)

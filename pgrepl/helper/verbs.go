@@ -122,6 +122,7 @@ func (s *Server) verbs() map[string]verb {
 		"slots": of(func(ctx context.Context, a slots) error {
 			return pg.Replication.EnsureSlots(ctx, a.FencingToken, a.Nodes)
 		}),
+		"prepare-catch-up": plain(pg.Replication.PrepareCatchUp),
 		"prepare-promotion": of(func(ctx context.Context, a promotion) error {
 			return pg.PreparePromotion(ctx, a.FencingToken, a.Nodes, a.Quorum)
 		}),
