@@ -114,3 +114,22 @@ func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, t
 	}
 	return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Why: operatorsRequest(), SkipFiles: skipFiles})
 }
+
+// waitUntilActive waits until target accepts clients.
+func (m *member) waitUntilActive(ctx context.Context, target string) error {
+	watching, stop := context.WithCancel(ctx)
+	defer stop()
+	var last cluster.View
+	_ = m.reg.Store.Watch(watching, func(v cluster.View) { // fails only when stopped
+		if last = v; v.Leader.Held && v.Leader.Ready && v.Leader.Node == target || v.Elected.Node != target {
+			stop()
+		}
+	}, nil)
+	switch {
+	case last.Leader.Held && last.Leader.Ready && last.Leader.Node == target:
+		return nil
+	case ctx.Err() != nil:
+		return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
+	}
+	return fmt.Errorf("%s was elected instead of %s: %s", last.Elected.Node, target, last.Elected.Reason)
+}

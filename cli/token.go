@@ -2,7 +2,6 @@ package cli
 
 import (
 	"bufio"
-	"context"
 	"fmt"
 	"io"
 	"os"
@@ -207,23 +206,4 @@ func revokeToken(c *urfave.Context, m *member, args []string) error {
 	}
 	fmt.Fprintf(out(c), "token %s is revoked\n", args[0])
 	return nil
-}
-
-// waitUntilActive waits until target accepts clients.
-func (m *member) waitUntilActive(ctx context.Context, target string) error {
-	watching, stop := context.WithCancel(ctx)
-	defer stop()
-	var last cluster.View
-	_ = m.reg.Store.Watch(watching, func(v cluster.View) { // fails only when stopped
-		if last = v; v.Leader.Held && v.Leader.Ready && v.Leader.Node == target || v.Elected.Node != target {
-			stop()
-		}
-	}, nil)
-	switch {
-	case last.Leader.Held && last.Leader.Ready && last.Leader.Node == target:
-		return nil
-	case ctx.Err() != nil:
-		return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
-	}
-	return fmt.Errorf("%s was elected instead of %s: %s", last.Elected.Node, target, last.Elected.Reason)
 }
