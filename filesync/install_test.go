@@ -3,6 +3,7 @@ package filesync
 import (
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -71,5 +72,30 @@ func TestADirectoryIsClosedBeforeItsFilesArrive(t *testing.T) {
 	must(t, err)
 	if first.Mask&unix.IN_CREATE != 0 {
 		t.Error("the key was written while its directory was still open")
+	}
+}
+
+// A standby was off during a chmod -R. Each batch costs several flushes, and raises the marker.
+func TestChangedDirectoriesShareABatch(t *testing.T) {
+	const dirs = 20
+	_, a, b := pair(t)
+	for i := range dirs {
+		a.write(fmt.Sprint(i, "/old"), "old")
+	}
+	a.sendTo(b)
+	b.stop()
+	for i := range dirs {
+		must(t, os.Chmod(a.path(fmt.Sprint(i)), 0o710))
+		a.write(fmt.Sprint(i, "/new"), "new")
+	}
+	a.sendTo()
+	before, err := b.engine.folders[0].readMarker()
+	must(t, err)
+	b.run()
+	a.sendTo(b)
+	after, err := b.engine.folders[0].readMarker()
+	must(t, err)
+	if batches := after.Number - before.Number; batches > dirs/2 {
+		t.Errorf("%d directories took %d batches", dirs, batches)
 	}
 }

@@ -108,19 +108,22 @@ func (p *puller) round() (worked bool, err error) {
 	return worked, nil
 }
 
+// nextBatch takes jobs from the start of todo. New data waits for the next batch if a directory above
+// it gets another mode or owner, because that directory may be all that protects the temporary file.
 func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job, rest []string) {
 	var bytes int64
 	taken := map[string]bool{}  // several files may ask for the same directory
 	inodes := map[uint64]bool{} // the step for one hard link voids those for the others
 	dirs := map[string]bool{}   // those that get another mode or owner
-	for ; len(todo) > 0 && len(jobs) < batchFiles && bytes < batchBytes; todo = todo[1:] {
+	var waiting []string        // the names with new data below those
+	for rest = todo; len(rest) > 0 && len(jobs)+len(waiting) < batchFiles && bytes < batchBytes; rest = rest[1:] {
 		var step replica.Step
-		p.with(func(r *replica.Replica) { step = r.Decide(todo[0]) })
+		p.with(func(r *replica.Replica) { step = r.Decide(rest[0]) })
 		if step.New == nil || taken[step.New.Name] || inodes[step.Old.Inode] {
 			continue
 		}
 		if large := max(step.Old.Size, step.New.Size) >= largeFile; large != p.forLarge {
-			p.skipped = append(p.skipped, todo[0])
+			p.skipped = append(p.skipped, rest[0])
 			continue
 		}
 		if r := earlier[step.New.Name]; r.isFor(step) && time.Now().Before(r.at) {
@@ -128,7 +131,8 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 			continue
 		}
 		if hasNewData(step) && isBelowAny(step.New.Name, dirs) {
-			break // the directory may be all that protects the temporary file
+			waiting = append(waiting, rest[0])
+			continue
 		}
 		if step.Old.IsDir() && step.New.IsDir() && !step.Old.Equal(step.New.Content) {
 			dirs[step.New.Name] = true
@@ -139,7 +143,9 @@ func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job
 		}
 		jobs, bytes = append(jobs, &job{Step: step, session: p.session}), bytes+step.Old.Size+step.New.Size
 	}
-	return jobs, todo
+	rest = todo[len(todo)-len(rest)-len(waiting):] // in place, because todo may have millions of names
+	copy(rest, waiting)
+	return jobs, rest
 }
 
 func hasNewData(s replica.Step) bool {
