@@ -58,7 +58,7 @@ func (s *session) noteStrays() {
 	}
 	since := s.terms.get().Since - int64(clockTick) // when the right disk was last scanned
 	if err := s.checkMarker(root); errors.Is(err, errOtherNode) {
-		since = s.markerTime().Add(clockTick).UnixNano() // that node wrote the earlier files
+		since = max(since, s.markerTime().Add(clockTick).UnixNano()) // that node wrote the earlier files
 	} else if !tree.IsMissing(err) {
 		return
 	}

@@ -70,3 +70,24 @@ func TestACopyFromAnotherNode(t *testing.T) {
 		})
 	}
 }
+
+// cp -a keeps the marker's time, but gives each file a new ctime.
+func TestAnEarlierCopyFromAnotherNodeHasNoStrays(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("copied", "old")
+	a.sendTo(b)
+	a.stop()
+	time.Sleep(2 * clockTick)
+	b.copyFolder()
+	time.Sleep(2 * clockTick)
+	a.run()
+	a.sendTo(b)
+	a.stop()
+	must(t, os.Rename(b.path("../copy"), a.path("../copy")))
+	a.mountCopy()
+	a.run()
+	a.fails("belongs to the node")
+	if listed := a.engine.folders[0].strayConditions(); len(listed) > 0 {
+		t.Errorf("the application has written nothing, but: %s", listed[0].message)
+	}
+}
