@@ -313,6 +313,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	from.warnOfRestore()
 	from.warnOfDiscarded()
 	from.warnOfHeld(ctx)
+	from.warnOfLostVersions()
 	from.warnOfRoots(wanted)
 	changes, err := h.changes(wanted, from.ignored(), from.spareUntil())
 	plan := Plan{Point: from.point, Changes: changes, InDoubt: from.listedInDoubt(changes)}

@@ -43,6 +43,7 @@ type past struct {
 
 	listed  map[cluster.FilePath][]cluster.FileVersion // the backups that files has read, by ID
 	inDoubt []cluster.FilePath                         // as files has found
+	unkept  []cluster.FileVersion                      // likewise
 }
 
 // find returns the source for a time. reg is nil if no cluster can say which timelines are its own.
@@ -218,7 +219,7 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		return nil, err
 	}
 	if versions.Reach {
-		p.warnOfLostVersions(versions.Lacks(before, after))
+		p.unkept = versions.Unkept(before, after)
 	} else {
 		before = p.withVanished(ctx, before)
 	}
@@ -262,13 +263,13 @@ func (p *past) allVersions(ctx context.Context) (backups.Versions, error) {
 	return all, nil
 }
 
-// warnOfLostVersions gets the files whose versions are known to be missing. Other files may then be
+// warnOfLostVersions warns if some versions are known to be missing. Other files may then be
 // missing without a trace.
-func (p *past) warnOfLostVersions(files []cluster.FileVersion) {
-	files = slices.DeleteFunc(files, backup.MatchIgnored(append(p.ignored(), backup.IgnoredBy(p.Host.Host))))
+func (p *past) warnOfLostVersions() {
+	files := slices.DeleteFunc(slices.Clone(p.unkept), backup.MatchIgnored(append(p.ignored(), backup.IgnoredBy(p.Host.Host))))
 	if len(files) > 0 {
 		p.Show.Note(fmt.Sprintf("warning: the managers lack the versions of %s, such as %q. So the restore may leave out files "+
-			"that are newer than the backup before; a consistent point avoids that", cluster.Plural(len(files), "file"), files[0].Path))
+			"that were created between two backups; a consistent point avoids that", cluster.Plural(len(files), "file"), files[0].Path))
 	}
 }
 

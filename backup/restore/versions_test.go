@@ -169,6 +169,7 @@ func TestRestoreWarnsOfLostVersions(t *testing.T) {
 		must(t, err)
 		_, err = from.files(t.Context())
 		must(t, err)
+		from.(*past).warnOfLostVersions()
 		return strings.Contains(j.Show.(*notes).text, `versions of 1 file, such as "/data/log"`)
 	}
 	if warns() {

@@ -30,9 +30,9 @@ func JoinedManagers(v cluster.View, events []cluster.Event) []string {
 // syncTime is how long a file must have existed before a standby is expected to have had it.
 const syncTime = time.Second
 
-// Lacks returns the files that were replaced or removed between two listings, but have no version.
+// Unkept returns the files that were replaced or removed between two listings, but have no version.
 // They show that a standby has lost versions, or never kept them.
-func (v Versions) Lacks(before, after Listing) (files []cluster.FileVersion) {
+func (v Versions) Unkept(before, after Listing) (files []cluster.FileVersion) {
 	later, kept := byPath(after.Files), map[cluster.FilePath]bool{}
 	for _, f := range v.Kept {
 		kept[f.Path] = kept[f.Path] || !f.Local && f.Replaced.After(before.At)

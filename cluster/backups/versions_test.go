@@ -19,7 +19,7 @@ func TestVersionsReach(t *testing.T) {
 	}
 }
 
-func TestVersionsLack(t *testing.T) {
+func TestUnkept(t *testing.T) {
 	type files = []cluster.FileVersion
 	before := Listing{At: minute(10), Files: files{
 		file("/etc/config", 1, 0), file("/f/dir/", 1, 0), file("/f/edited", 5, 0), file("/f/kept", 1, 0),
@@ -27,7 +27,7 @@ func TestVersionsLack(t *testing.T) {
 	}}
 	after := Listing{At: minute(30), Files: files{file("/f/edited", 20, 0), file("/f/new", 20, 0), file("/f/same", 1, 0)}}
 	versions := Versions{Folders: []cluster.FilePath{"/f"}, Kept: files{file("/f/kept", 1, 20), file("/f/edited", 1, 5)}}
-	if got, want := describe(versions.Lacks(before, after)), "/f/edited@5 /f/removed@1"; got != want {
+	if got, want := describe(versions.Unkept(before, after)), "/f/edited@5 /f/removed@1"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
