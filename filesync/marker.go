@@ -126,8 +126,14 @@ func (s *session) refuseOldCopy(found generation) error {
 // repair of an old copy would revert them.
 var errOtherNode = errors.New("its disk belongs to the node")
 
+// isOfOtherNode reports whether a marker names another node. The marker that a folder had when it
+// was new on this node does not count, so that a node can join with a copy of the files.
+func (s *session) isOfOtherNode(found generation) bool {
+	return found.node != "" && found.node != s.engine.opts.Name && !s.terms.get().hasMarker(s.markerFile())
+}
+
 // checkMarker fails if the marker is missing, is that of another node, or has gone back, as after
-// zfs rollback. The marker that a folder had when it was new on this node may name any node.
+// zfs rollback.
 func (s *session) checkMarker(root *tree.Dir) error {
 	g := &s.generations
 	g.mu.Lock() // a read during a write could see half a number
@@ -136,7 +142,7 @@ func (s *session) checkMarker(root *tree.Dir) error {
 	switch {
 	case err != nil:
 		return err
-	case found.node != "" && found.node != s.engine.opts.Name && !s.terms.get().hasMarker(s.markerFile()):
+	case s.isOfOtherNode(found):
 		return fmt.Errorf("%w %.64q", errOtherNode, found.node)
 	case g.written.ID != 0 && !found.includes(g.written):
 		return errOldCopy
@@ -321,8 +327,8 @@ func (f *folder) explain(err error) error {
 			"and undoes the changes since the marker went missing, even on the active node: %[3]s", marker, folders.MarkerDir, folders.MarkerCommand(marker))
 	case errors.Is(err, errOtherNode):
 		err = fmt.Errorf("%w. Save what the application has written there meanwhile, and mount this node's own disk. "+
-			"To keep this disk instead, first save the files that no other node has, because they can be reverted. Then run: rm %s && %s",
-			err, marker, folders.MarkerCommand(marker))
+			"To keep this disk instead, first save the files that no other node has, because they can be reverted. Then run: %s",
+			err, folders.ReplaceMarkerCommand(marker))
 	case errors.Is(err, syscall.EROFS):
 		err = fmt.Errorf("%w. Mount it writable. "+
 			"Then, or if the folder is new, run: understudy install-permissions && systemctl restart understudy-file-sync", err)

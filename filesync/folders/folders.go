@@ -38,7 +38,20 @@ func Marker(id string) string { return filepath.Join(MarkerDir, id) }
 // MarkerCommand returns the shell command with which root creates a marker. Unlike touch, cp -n
 // does not follow a link that the folder's owner has put in the marker's place.
 func MarkerCommand(marker string) string {
-	return fmt.Sprintf("mkdir -p %s && cp -nT /dev/null %s", filepath.Dir(marker), marker)
+	return fmt.Sprintf("mkdir -p %s && cp -nT /dev/null %s", shellWord(filepath.Dir(marker)), shellWord(marker))
+}
+
+// ReplaceMarkerCommand is MarkerCommand for a folder that has a marker.
+func ReplaceMarkerCommand(marker string) string {
+	return fmt.Sprintf("rm %s && %s", shellWord(marker), MarkerCommand(marker))
+}
+
+// shellWord quotes a path if a shell needs that.
+func shellWord(path string) string {
+	if regexp.MustCompile(`^[\w./-]+$`).MatchString(path) {
+		return path
+	}
+	return "'" + strings.ReplaceAll(path, "'", `'\''`) + "'"
 }
 
 // Forget takes the marker from a folder. What that holds stays. Root calls it, so it follows no

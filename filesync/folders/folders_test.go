@@ -3,6 +3,7 @@ package folders
 import (
 	"errors"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"testing"
@@ -73,6 +74,19 @@ func TestForgetFollowsNoLink(t *testing.T) {
 		}
 		if _, err := os.Stat(foreign); err != nil {
 			t.Errorf("with the link %s: %v", link, err)
+		}
+	}
+}
+
+func TestMarkerCommandsQuoteThePath(t *testing.T) {
+	dir := t.TempDir()
+	marker := filepath.Join(dir, "anna's files", Marker("id"))
+	for _, command := range []string{MarkerCommand(marker), ReplaceMarkerCommand(marker)} {
+		sh := exec.Command("sh", "-c", command)
+		sh.Dir = dir
+		out, err := sh.CombinedOutput()
+		if _, missing := os.Stat(marker); err != nil || missing != nil {
+			t.Fatalf("%s: %v, %v: %s", command, err, missing, out)
 		}
 	}
 }
