@@ -208,7 +208,7 @@ func (a *autoHandOver) firstStandby(ctx context.Context, suitable func(cluster.R
 		case err != nil:
 			refusals = append(refusals, err.Error())
 		case !suitable(r):
-			refusals = append(refusals, name+" would not do better")
+			refusals = append(refusals, name+" has a failing check, a warning or missing files")
 		case r.Warning == "" && r.Files.StaleReason(a.HasFolders) == "":
 			return name, nil
 		default:

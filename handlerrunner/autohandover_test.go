@@ -10,8 +10,8 @@ import (
 func TestLogsWhyNoHandOver(t *testing.T) {
 	oneAtATime(t)
 	for want, commands := range map[string]string{
-		"b would not do better; c has no_failover set": "fail-check b always, option c no_failover=true",
-		"PostgreSQL on a does not report its standbys": "incomplete a",
+		"b has a failing check, a warning or missing files; c has no_failover set": "fail-check b always, option c no_failover=true",
+		"PostgreSQL on a does not report its standbys":                             "incomplete a",
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t)

@@ -152,8 +152,9 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 // standbysSuffice reports whether the connected standbys can elect a successor and let it open,
 // even if this node's PostgreSQL crashes at its shutdown and never starts again.
 func (h *handOver) standbysSuffice() bool {
+	const anyWAL = 1
 	view := h.view.get()
-	connected := slices.DeleteFunc(h.db.cached().FlushedUpTo(1), func(name string) bool { return !slices.Contains(view.Sync.Members, name) })
+	connected := slices.DeleteFunc(h.db.cached().FlushedUpTo(anyWAL), func(name string) bool { return !slices.Contains(view.Sync.Members, name) })
 	return view.Sync.Enough(connected) && (view.SyncMode() != cluster.Strict || len(connected) > view.Sync.K)
 }
 
