@@ -146,7 +146,7 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 	if _, _, err := repo.Database.Branch(ctx, info, b.Stop.Timeline); err != nil {
 		return "", fmt.Errorf("no restore can use backup %s: %w; check the repository, and run 'understudy backup create'", b.ID, err)
 	}
-	return fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), nil
+	return fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), repo.Database.Expire(ctx)
 }
 
 // filesTimeout is how long a node waits for the files that it lacks.

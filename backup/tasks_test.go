@@ -52,6 +52,31 @@ func TestBackupAfterFailedVerifyIsFull(t *testing.T) {
 	}
 }
 
+// A backup is useless without its WAL, so it must not replace the last usable one before that is
+// archived.
+func TestOldBackupsExpireOnlyWhenTheNewOneIsUsable(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.19"), t.Context()
+	go n.answerWAL(ctx)
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	// pgBackRest dates a backup by the database's clock.
+	n.execute(t, "alter function pg_catalog.clock_timestamp rename to real_time")
+	n.execute(t, "create function pg_catalog.clock_timestamp() returns timestamptz return real_time() - interval '20 days'")
+	n.repo.saveDatabase(t)
+	usable := n.repo.mustList(t).Database.Backups[0].ID
+	must(t, n.repo.Database.Backup(ctx, true, "a", nil, func(string) {})) // and the node dies
+	if all := n.repo.mustList(t).Database.Backups; all[0].ID != usable {
+		t.Fatalf("the backups are %+v, want %s among them", all, usable)
+	}
+
+	n.execute(t, "create or replace function pg_catalog.clock_timestamp() returns timestamptz return real_time()")
+	_, err := n.backUpDatabase(ctx, n.repo, n.repo.mustList(t), n.task)
+	must(t, err)
+	if all := n.repo.mustList(t).Database.Backups; len(all) != 2 || all[0].ID == usable {
+		t.Errorf("the backups are %+v, want two later ones than %s", all, usable)
+	}
+}
+
 // A restore has gone back to a lower LSN, and the archiver cannot reach the repository.
 func TestSwitchIgnoresFormerTimeline(t *testing.T) {
 	t.Parallel()

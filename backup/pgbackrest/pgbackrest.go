@@ -156,12 +156,13 @@ type Primary struct {
 	Env     []string // for that program
 }
 
-// Backup takes a base backup of the local server, and then deletes expired ones. On a standby it
-// needs the primary, which only starts and stops the backup. The caller archives the WAL.
+// Backup takes a base backup of the local server. On a standby it needs the primary, which only
+// starts and stops the backup. The caller archives the WAL, and then calls Expire.
 func (r *Repository) Backup(ctx context.Context, full bool, node string, primary *Primary, progress func(string)) error {
 	// --delta compares checksums. The times of files mean nothing, because the node may change.
 	op := command.Op{Label: "back up the database", Line: showPercent(progress), Background: true, Argv: append(r.Local.options(1),
-		"backup", "--type=diff", "--delta", "--start-fast", "--no-archive-check", "--annotation=node="+node, "--log-level-stderr=detail")}
+		"backup", "--type=diff", "--delta", "--start-fast", "--no-archive-check", "--no-expire-auto",
+		"--annotation=node="+node, "--log-level-stderr=detail")}
 	if full {
 		op.Argv[slices.Index(op.Argv, "--type=diff")] = "--type=full"
 	}
@@ -193,6 +194,13 @@ func (r *Repository) Restore(ctx context.Context, id, dir string, progress func(
 		return err
 	}
 	return r.User.Do(func() error { return os.RemoveAll(filepath.Join(dir, "postgresql.auto.conf")) })
+}
+
+// Expire deletes the base backups and the WAL that KeepDays no longer needs. It counts every backup
+// as usable, even one whose WAL is not in the archive.
+func (r *Repository) Expire(ctx context.Context) error {
+	_, err := r.run(ctx, command.Op{Label: "delete expired backups", Background: true, Argv: []string{"expire"}})
+	return err
 }
 
 // Delete deletes a base backup, and those that depend on it.
