@@ -15,6 +15,9 @@ type Vitals struct {
 	ChannelProblem string   `json:"channel_problem,omitempty"` // why an alert is not sent
 	TookOverIn     Epoch    `json:"took_over_in,omitempty"`    // see alert.Ledger
 
+	// ConfigProblem says why the daemons could not load understudy.yaml now, such as "is invalid".
+	ConfigProblem string `json:"config_problem,omitempty"`
+
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`
 	CertExpires time.Time `json:"cert_expires,omitzero"`

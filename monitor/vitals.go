@@ -39,7 +39,8 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		return
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
-		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(), TookOverIn: cluster.Epoch(n.local.tookOverIn.Load())}
+		ConfigProblem: v.configProblem(), StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
+		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load())}
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}
@@ -63,6 +64,19 @@ func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 			v.backups.Store(&cluster.BackupReport{Configured: true, Problem: "this node joined before there were backups; remove it and join it again"})
 		}
 	}
+}
+
+// configProblem leaves out the parser's message. It could quote a secret, and all nodes read this.
+func (v *vitals) configProblem() string {
+	switch _, err := config.LoadFor(v.host.Layout.Root, v.host.Record.Node.PostgresVer); {
+	case err == nil:
+		return ""
+	case errors.Is(err, os.ErrNotExist):
+		return "is missing"
+	case errors.Is(err, os.ErrPermission):
+		return "is not readable for the user understudy"
+	}
+	return "is invalid"
 }
 
 // stateLost reports whether the state directory was deleted or covered while the daemons run.

@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -48,6 +49,23 @@ func TestStateLost(t *testing.T) {
 	}
 	if err := os.RemoveAll(v.host.Layout.State); err != nil || !v.stateLost() {
 		t.Errorf("the deletion is not noticed: %v", err)
+	}
+}
+
+// The daemons have read the file at their start, so a mistake would show only after the next boot.
+func TestABrokenConfigurationIsReported(t *testing.T) {
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	if got := v.configProblem(); got != "is missing" {
+		t.Errorf("got %q without a file", got)
+	}
+	file := v.host.Layout.Config
+	for text, want := range map[string]string{"services: {always: [web.service]}": "", "sevrices: {}": "is invalid"} {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
+			t.Fatal(err)
+		}
+		if got := v.configProblem(); got != want {
+			t.Errorf("%s: got %q, want %q", text, got, want)
+		}
 	}
 }
 

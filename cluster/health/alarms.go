@@ -211,6 +211,13 @@ func (j *judge) backups() {
 		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Fix the cause, and run 'understudy backup create'.", "%s", report.Problem).
 			addCauses(withoutDetails(report.Problem)...)
 	}
+	for _, n := range j.Nodes {
+		// Without that section, a monitor reports a problem only if backups are on.
+		if own := n.Report.Vitals.Backups; n.Kind == cluster.Manager && n.Name != j.active && !own.Configured && own.Problem != "" {
+			j.add(Backup, n.Name, Warning, "Copy that section from "+j.active+". Then restart understudy-backup-runner and understudy-monitor on "+n.Name+".",
+				"%s has not read a section backup in its understudy.yaml, so backups would end after a failover to it", n.Name)
+		}
+	}
 	if report.FilesFailedVerify { // it can last for days, and must not hide that backups fail or recover
 		j.add(BackupDrill, "", Warning, backups.DamagedFilesRemedy+".", "the backups of files have failed their last verification").addCauses("verification")
 	}

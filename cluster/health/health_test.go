@@ -88,6 +88,7 @@ var alarmCases = []struct {
 	{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.CollationsDiffer, b.Report.Warning = true, "no locale" }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ConfigProblem = "is invalid" }},
 	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} }},
 	{"critical disk a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true }},
 	{"critical disk b", func(_ *Snapshot, _, b *Node) {
@@ -114,6 +115,8 @@ var alarmCases = []struct {
 	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
 	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},
+	{"warning backup b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Backups = cluster.BackupReport{Problem: "backups are on"} }},
+	{"", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Backups = cluster.BackupReport{} }}, // not read yet
 	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.FilesFailedVerify = true }},
 	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" }},
 	{"critical restore", func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} }},

@@ -55,6 +55,10 @@ func (j *judge) host(n Node) {
 		j.add(Disk, n.Name, Critical, "See \"A host has lost its state\" in docs/guides/troubleshooting.md.",
 			"%s has lost its state in /var/lib/understudy%s", n.Name, effect).addCauses("state")
 	}
+	if v.ConfigProblem != "" {
+		j.add(Config, n.Name, Warning, "Repair the file before that host or a daemon restarts. 'understudy doctor' there names an invalid line.",
+			"understudy.yaml on %s %s, so the daemons could not start again", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
+	}
 	j.disks(n)
 	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
 	if n.Kind == cluster.Manager {

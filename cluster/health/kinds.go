@@ -52,7 +52,7 @@ const (
 
 // fromVitals lists the kinds that a node's monitor reports. They are not cleared while it is down.
 // An alarm without a node depends on the active node's monitor.
-var fromVitals = []Kind{KeptWrites, Disk, Certificate, Backup, BackupDrill, JobsStuck, Channel}
+var fromVitals = []Kind{KeptWrites, Config, Disk, Certificate, Backup, BackupDrill, JobsStuck, Channel}
 
 // fromChecks lists the kinds that a node's checks report. They are not cleared while a check has no
 // result.
