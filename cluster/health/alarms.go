@@ -267,6 +267,12 @@ func (j *judge) application(n Node) {
 			j.add(Application, n.Name, Warning, remedy, "on %s, %s", n.Name, c.Failure()).addCauses("check " + c.Name)
 		}
 	}
+	for _, u := range limitList(n.Report.Services) {
+		if u.Leader && u.Running == cluster.Yes && n.Report.State == cluster.Standby {
+			j.add(Application, n.Name, Warning, "Stop or kill the unit there. 'journalctl -u understudy-handler-runner' says why it still runs.",
+				"the leader unit %s still runs on the standby %s", u.Name, n.Name).addCauses("running " + u.Name)
+		}
+	}
 }
 
 // config compares the paths under config: with those of the active node, if that answers.

@@ -61,6 +61,10 @@ var alarmCases = []struct {
 	{"warning application a", func(_ *Snapshot, a, b *Node) {
 		a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Output: "503", Alarm: true}}, cluster.AppChecks{{Alarm: true}}
 	}},
+	{"warning application b", func(_ *Snapshot, a, b *Node) {
+		units := []cluster.Unit{{Name: "worker", Leader: true, Running: cluster.Yes}}
+		a.Report.Services, b.Report.Services = units, units
+	}},
 	{"critical address a", func(_ *Snapshot, a, b *Node) {
 		a.Report.Address.Address, b.Report.Address.Address = "10.0.0.50/24", "10.0.0.50/24"
 	}},
