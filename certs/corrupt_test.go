@@ -19,7 +19,7 @@ func TestCorruptFiles(t *testing.T) {
 	}{
 		"no certificate": {func(d Dir) error { return os.Remove(d.CertFile()) }, pairOf, []string{"node.crt", "no such file", "certs rotate --offline"}},
 		"half a certificate": {func(d Dir) error { return os.WriteFile(d.CertFile(), []byte("half"), 0o644) }, pairOf,
-			[]string{"node.crt", "PEM", "certs rotate --offline", "join again"}},
+			[]string{"node.crt", "PEM", "certs rotate --offline", "if this node is a runner or a witness", "join again"}},
 		"half a certificate, shown": {func(d Dir) error { return os.WriteFile(d.CertFile(), []byte("half"), 0o644) }, infoErr,
 			[]string{"node.crt", "PEM", "certs rotate --offline"}},
 		"half a key": {func(d Dir) error { return os.WriteFile(d.KeyFile(), []byte("half"), 0o644) }, func(d Dir) error { _, err := d.Request("n1", "127.0.0.2"); return err },

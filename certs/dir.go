@@ -79,6 +79,10 @@ func read(file string) ([]byte, error) {
 	return text, nil
 }
 
+// RenewRemedy says how to replace a node's certificate or key that is lost or damaged.
+const RenewRemedy = "on a manager, 'sudo understudy certs rotate --offline' makes a new one; " +
+	"if this node is a runner or a witness, remove it from the cluster and join again"
+
 // Pair loads this node's certificate and key. The error includes the fix.
 func (d Dir) Pair() (tls.Certificate, error) {
 	cert, err := tls.LoadX509KeyPair(d.CertFile(), d.KeyFile())
@@ -86,9 +90,7 @@ func (d Dir) Pair() (tls.Certificate, error) {
 	case errors.Is(err, fs.ErrPermission):
 		return cert, fmt.Errorf("load certificate of this node: %w", withPermissionHint(err, d.KeyFile()))
 	case err != nil:
-		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; "+
-			"on a manager 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again",
-			d.CertFile(), d.KeyFile(), err)
+		return cert, fmt.Errorf("load certificate of this node, %s with %s: %w; %s", d.CertFile(), d.KeyFile(), err, RenewRemedy)
 	}
 	return cert, nil
 }
@@ -108,9 +110,9 @@ func (d Dir) corruptError(file string, err error) error {
 	case d.CAKeyFile(), d.NextCAKeyFile():
 		remedy = "copy it from another manager"
 	case d.CertFile():
-		remedy = "on a manager 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again"
+		remedy = RenewRemedy
 	case d.KeyFile():
-		remedy = "on a manager delete it, and 'sudo understudy certs rotate --offline' makes a new one; any other node must be removed and join again"
+		remedy = "delete it; " + RenewRemedy
 	}
 	return fmt.Errorf("%s: %w; %s", file, err, remedy)
 }

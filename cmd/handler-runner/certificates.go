@@ -58,8 +58,7 @@ func (c certificates) renew(ctx context.Context) (certs.Info, error) {
 	defer c.changingCerts.Unlock()
 	// A renewal would make a new key, which the other members refuse until root registers it.
 	if _, err := os.Stat(c.host.Certs.KeyFile()); err != nil {
-		return certs.Info{}, fmt.Errorf("renew the certificate: %w; on a manager run "+
-			"'sudo understudy certs rotate --offline', remove any other node and let it join again", err)
+		return certs.Info{}, fmt.Errorf("renew the certificate: %w; %s", err, certs.RenewRemedy)
 	}
 	info, err := c.renewal().Renew(ctx)
 	if err == nil {
