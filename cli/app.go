@@ -109,11 +109,20 @@ func unknownCommand(c *urfave.Context) error {
 	return urfave.ShowSubcommandHelp(c)
 }
 
-// exactArgs returns one argument for each name, or a usage error. Flags may follow the arguments.
-func exactArgs(c *urfave.Context, names ...string) ([]string, error) {
+// parseArgs returns the command's arguments, or a usage error. Flags may follow the arguments.
+func parseArgs(c *urfave.Context) ([]string, error) {
 	args, err := lateflags.Args(c)
 	if err != nil {
 		return nil, usagef("%w; see '%s --help'", err, c.Command.HelpName)
+	}
+	return args, nil
+}
+
+// exactArgs returns one argument for each name, or a usage error.
+func exactArgs(c *urfave.Context, names ...string) ([]string, error) {
+	args, err := parseArgs(c)
+	if err != nil {
+		return nil, err
 	}
 	if len(args) != len(names) {
 		return nil, usagef("%d arguments given, %d wanted: %s %s", len(args), len(names), c.Command.HelpName, strings.Join(names, " "))

@@ -206,7 +206,7 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	for _, name := range names {
 		if _, member := view.Nodes[name]; !member {
-			return fmt.Errorf("%s is not a member of the cluster", name)
+			return unknownNode(name)
 		}
 	}
 	var failed []error

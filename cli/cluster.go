@@ -12,7 +12,6 @@ import (
 
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/backup/restore"
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
@@ -101,9 +100,9 @@ func joinCommand() *urfave.Command {
 				Usage: "`KIND` of member: manager; runner, which has no database; or witness, which only votes " +
 					"(default: node.kind of understudy.yaml)"}),
 		Action: func(c *urfave.Context) error {
-			args, err := lateflags.Args(c)
+			args, err := parseArgs(c)
 			if err != nil {
-				return usagef("%w; see '%s --help'", err, c.Command.HelpName)
+				return err
 			}
 			token, err := joinToken(c)
 			if err != nil {

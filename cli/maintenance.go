@@ -9,7 +9,6 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -87,10 +86,10 @@ func switchMaintenance(c *urfave.Context, on bool) error {
 
 // optionalUnit returns the full name of the unit that is the command's only argument, or "".
 func optionalUnit(c *urfave.Context) (string, error) {
-	args, err := lateflags.Args(c)
+	args, err := parseArgs(c)
 	switch {
 	case err != nil:
-		return "", usagef("%w; see '%s --help'", err, c.Command.HelpName)
+		return "", err
 	case len(args) > 1 || slices.Contains(args, ""):
 		return "", usagef("give one unit, or none for all units; see '%s --help'", c.Command.HelpName)
 	case len(args) == 1:

@@ -17,7 +17,6 @@ import (
 	"github.com/goccy/go-yaml"
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -159,9 +158,9 @@ func scope(o cluster.Option) string {
 }
 
 func setOptions(c *urfave.Context) error {
-	args, err := lateflags.Args(c)
+	args, err := parseArgs(c)
 	if err != nil {
-		return usagef("%w; see '%s --help'", err, c.Command.HelpName)
+		return err
 	}
 	if len(args) == 0 {
 		return usagef("nothing to set; see '%s --help'", c.Command.HelpName)

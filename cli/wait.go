@@ -12,7 +12,6 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -30,9 +29,9 @@ func waitCommand() *urfave.Command {
 }
 
 func waitNodes(c *urfave.Context) error {
-	names, err := lateflags.Args(c)
+	names, err := parseArgs(c)
 	if err != nil {
-		return usagef("%w; see '%s --help'", err, c.Command.HelpName)
+		return err
 	}
 	m, err := openMember(c)
 	if err != nil {
