@@ -109,7 +109,7 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 	conf, err := s.dirs["n1"].ServerTLS()
 	check(t, err)
 	s.server = httptest.NewUnstartedServer(api.Handler(api.Backend{
-		Outdated: s.dirs["n1"].Outdated(), Backups: echoSessions{},
+		HasUntrustedCA: s.dirs["n1"].UntrustedCACheck(), Backups: echoSessions{},
 		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
 		Drill: func(_ context.Context, open bool) error { node.drilled = append(node.drilled, open); return node.err },
 		View:  s.currentView, NewerConfig: newerConfig,

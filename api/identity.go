@@ -16,7 +16,7 @@ import (
 // removed node, which may not read the members. reconnect reports whether the caller may have a
 // better certificate by now.
 func (b Backend) refusal(c *tls.ConnectionState) (refused *Error, reconnect bool) {
-	if b.Outdated != nil && b.Outdated(c) {
+	if b.HasUntrustedCA != nil && b.HasUntrustedCA(c) {
 		return Errorf(http.StatusMisdirectedRequest, CodeForbidden, "the cluster's CA was replaced after this connection was opened; connect again"), true
 	}
 	caller := b.Caller(c)

@@ -71,8 +71,8 @@ type Backend struct {
 	Certificates Certificates
 	// Caller returns the node of a connection's verified certificate. Without one, Name is empty.
 	Caller func(*tls.ConnectionState) cluster.Node
-	// Outdated reports whether this node no longer trusts a connection's CA. It may be nil.
-	Outdated func(*tls.ConnectionState) bool
+	// HasUntrustedCA reports whether this node no longer trusts a connection's CA. It may be nil.
+	HasUntrustedCA func(*tls.ConnectionState) bool
 }
 
 const (

@@ -22,10 +22,10 @@ type Trusted struct {
 	CAs    []Info `json:"cas"`
 }
 
-// Due reports whether this node's certificate needs renewal. It does after two thirds of its
+// NeedsRenewal reports whether this node's certificate is due. It is after two thirds of its
 // lifetime, and if it is not valid yet: a clock that was far ahead has signed it then. A clock that
 // is behind even the CA is wrong itself.
-func (t Trusted) Due(now time.Time) bool {
+func (t Trusted) NeedsRenewal(now time.Time) bool {
 	own := t.Own
 	if now.Before(own.NotBefore) {
 		return len(t.CAs) > 0 && now.After(t.CAs[0].NotBefore)

@@ -25,7 +25,7 @@ func TestRenewalAfterClockJump(t *testing.T) {
 	} {
 		has, err := issueNodeCerts(t, ca, "alpha", "10.0.0.1", now.Add(c.signed)).Info()
 		must(t, err)
-		if got := has.Due(now.Add(c.clock)); got != c.due {
+		if got := has.NeedsRenewal(now.Add(c.clock)); got != c.due {
 			t.Errorf("%s: due is %t, want %t", name, got, c.due)
 		}
 	}

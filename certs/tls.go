@@ -208,9 +208,9 @@ func Peer(c *tls.ConnectionState) cluster.Node {
 	return n
 }
 
-// Outdated returns a function that reports whether a client was authenticated by a CA that this
-// node no longer trusts. TLS checks that only once, in the handshake.
-func (d Dir) Outdated() func(*tls.ConnectionState) bool {
+// UntrustedCACheck returns a function that reports whether a client was authenticated by a CA that
+// this node no longer trusts. TLS checks that only once, in the handshake.
+func (d Dir) UntrustedCACheck() func(*tls.ConnectionState) bool {
 	current := &caCache{dir: d}
 	return func(c *tls.ConnectionState) bool {
 		if c == nil || len(c.VerifiedChains) == 0 {

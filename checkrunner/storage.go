@@ -30,7 +30,7 @@ func (r *runner) storage() measurement {
 		case probed := <-pending:
 			pending = nil
 			if probed.err == nil {
-				full = cluster.Full(probed.free, full)
+				full = cluster.IsFull(probed.free, full)
 			}
 			f = judgeStorage(probed.free, full, probed.err)
 		case <-ctx.Done():

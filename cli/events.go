@@ -27,7 +27,7 @@ func showEvents(c *urfave.Context, m *member, _ []string) error {
 	if c.Bool("follow") {
 		return m.reg.Events.Watch(c.Context, since, func(events []cluster.Event) { printEvents(out(c), events) })
 	}
-	events, err := retrying{m.reg}.Events(c.Context, since)
+	events, err := retryingReader{m.reg}.Events(c.Context, since)
 	if err != nil {
 		return err
 	}

@@ -43,7 +43,7 @@ func explainChange(c *urfave.Context) error {
 		return err
 	}
 	defer m.close()
-	events, err := retrying{m.reg}.Events(c.Context, time.Time{})
+	events, err := retryingReader{m.reg}.Events(c.Context, time.Time{})
 	if err != nil {
 		return err
 	}

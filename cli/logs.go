@@ -114,7 +114,7 @@ func mergeLogs(logs map[string][]string) string {
 func (m *member) writeArchive(c *urfave.Context, file string, logs map[string][]string, missing error) error {
 	var findings bytes.Buffer
 	printFindings(&findings, examine(c))
-	events, err := retrying{m.reg}.Events(c.Context, time.Time{})
+	events, err := retryingReader{m.reg}.Events(c.Context, time.Time{})
 	history, _ := json.MarshalIndent(events, "", "  ") // they were decoded from JSON
 	contents := map[string]string{"merged.log": mergeLogs(logs), "doctor.txt": findings.String(), "events.json": string(history)}
 	for name, lines := range logs {

@@ -98,11 +98,11 @@ func on(open func(*urfave.Context) (*member, error), do func(c *urfave.Context, 
 	}
 }
 
-// retrying reads from Consul, and retries while Consul elects a leader.
-type retrying struct{ reg *registry.Client }
+// retryingReader reads from Consul, and retries while Consul elects a leader.
+type retryingReader struct{ reg *registry.Client }
 
 // View reads the cluster's state.
-func (r retrying) View(ctx context.Context) (cluster.View, error) {
+func (r retryingReader) View(ctx context.Context) (cluster.View, error) {
 	view, err := registry.RetryRead(ctx, r.reg.Store.View)
 	if err != nil {
 		return view, err
@@ -111,7 +111,7 @@ func (r retrying) View(ctx context.Context) (cluster.View, error) {
 }
 
 // Events reads the cluster's history.
-func (r retrying) Events(ctx context.Context, since time.Time) ([]cluster.Event, error) {
+func (r retryingReader) Events(ctx context.Context, since time.Time) ([]cluster.Event, error) {
 	return registry.RetryRead(ctx, func(ctx context.Context) ([]cluster.Event, error) {
 		return r.reg.Events.List(ctx, since)
 	})

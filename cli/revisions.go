@@ -100,7 +100,7 @@ func rollback(c *urfave.Context) error {
 
 // revisions returns the changes of options in the retained events.
 func (m *member) revisions(c *urfave.Context) ([]revision, error) {
-	events, err := retrying{m.reg}.Events(c.Context, time.Time{})
+	events, err := retryingReader{m.reg}.Events(c.Context, time.Time{})
 	if err != nil {
 		return nil, err
 	}

@@ -10,8 +10,8 @@ const (
 	roomFrom  = 128 << 20
 )
 
-// Full reports whether a disk with that many free bytes is full. wasFull is the previous result.
-func Full(free int64, wasFull bool) bool {
+// IsFull reports whether a disk with that many free bytes is full. wasFull is the previous result.
+func IsFull(free int64, wasFull bool) bool {
 	if wasFull {
 		return free < roomFrom
 	}

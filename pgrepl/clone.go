@@ -85,7 +85,7 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 }
 
 // isMountRoot reports whether something is mounted on dir, so that dir cannot be renamed. Unlike
-// isMountPoint, it is true for a bind mount, and false for a subvolume.
+// isOtherDevice, it is true for a bind mount, and false for a subvolume.
 func isMountRoot(dir string) bool {
 	var st unix.Statx_t
 	return unix.Statx(unix.AT_FDCWD, dir, unix.AT_SYMLINK_NOFOLLOW, 0, &st) == nil && st.Attributes&unix.STATX_ATTR_MOUNT_ROOT != 0

@@ -86,7 +86,7 @@ func (s *Setup) folderProblems() (problems []Problem) {
 	case info.Mode()&os.ModeSymlink != 0:
 		add("the data directory "+s.cfg.DataDir+" is a symbolic link",
 			"set postgres.data_dir to the directory itself: a clone is created next to it and swapped in")
-	case isMountPoint(s.cfg.DataDir):
+	case isOtherDevice(s.cfg.DataDir):
 		add("the data directory "+s.cfg.DataDir+" is a mount point", "use a folder inside of the mount: a clone is created next to it and swapped in")
 	case !exists(filepath.Join(s.cfg.DataDir, "PG_VERSION")):
 		add("the data directory "+s.cfg.DataDir+" is not initialised", "create it with initdb (on Debian: pg_createcluster)")
@@ -173,7 +173,8 @@ func isLink(file string) bool {
 	return err == nil
 }
 
-func isMountPoint(dir string) bool {
+// isOtherDevice reports whether dir is on another file system than its parent.
+func isOtherDevice(dir string) bool {
 	a, err1 := os.Stat(dir)
 	b, err2 := os.Stat(filepath.Dir(dir))
 	if err1 != nil || err2 != nil {
@@ -198,7 +199,7 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	if s.data.isHalfRewound() {
 		add(ErrRewinding.Error(), `replace the database with an empty one; see "Empty a host" in docs/guides/remove.md`)
 	}
-	if dir := filepath.Join(s.cfg.DataDir, "pg_wal"); isMountPoint(dir) || isLink(dir) {
+	if dir := filepath.Join(s.cfg.DataDir, "pg_wal"); isOtherDevice(dir) || isLink(dir) {
 		add(dir+" is a symbolic link or a mount point", "stop PostgreSQL and move the WAL into the data directory: no check would notice if that disk hangs")
 	}
 	if links, err := os.ReadDir(filepath.Join(s.cfg.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {

@@ -104,7 +104,7 @@ func TestLoadStopsBeforeTheDiskIsFull(t *testing.T) {
 	}
 	var fs syscall.Statfs_t
 	must(t, syscall.Statfs(disk, &fs))
-	if free := int64(fs.Bavail) * fs.Bsize; cluster.Full(free, true) {
+	if free := int64(fs.Bavail) * fs.Bsize; cluster.IsFull(free, true) {
 		t.Errorf("only %d MB are free", free>>20)
 	}
 }

@@ -103,7 +103,7 @@ func (c certificates) renewWhenDue(ctx context.Context) error {
 		pause := certCheckEvery
 		d, err := c.host.Certs.Info()
 		switch {
-		case err == nil && d.Due(time.Now()):
+		case err == nil && d.NeedsRenewal(time.Now()):
 			_, err = c.renew(ctx)
 		case err == nil && c.renewal().IsUnfinished():
 			c.changingCerts.Lock()

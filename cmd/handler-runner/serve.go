@@ -35,7 +35,7 @@ func (a *adapters) serve(ctx context.Context, h *handlerrunner.Handler) error {
 		Logs: a.host.Logs, RestartPostgres: func(ctx context.Context) error { return a.restartPostgres(ctx, h) },
 		Divergences: divergences{a.host.Layout.Divergence()}, Drill: a.drill, Backups: a.pg, Certificates: certificates{a, h},
 		Jobs: api.NewSocketClient(a.host.Layout.JobRunnerSocket()).Forward("job-runner"), Lease: h.Lease, Verdict: a.host.Verdict,
-		NewerConfig: a.host.ConfigHelper().Newer, HasLeft: h.HasLeft, Outdated: a.host.Certs.Outdated(),
+		NewerConfig: a.host.ConfigHelper().Newer, HasLeft: h.HasLeft, HasUntrustedCA: a.host.Certs.UntrustedCACheck(),
 		Admit: membership.Admitter{Kind: a.host.Record.Node.Kind, Cluster: a.host.Record.Info, Address: a.host.Config.Address.Addr(),
 			Certs: a.host.Certs, Registry: a.reg, Report: a.peers.Report, Version: node.Version, Log: a.host.Log},
 	}))

@@ -72,8 +72,8 @@ func (p page) Level() health.Severity {
 	return health.Worst(p.Alarms)
 }
 
-// Steers reports whether this node may change the cluster.
-func (p page) Steers() bool { return p.Node(p.Self).Kind == cluster.Manager }
+// MayChangeCluster reports whether this node may change the cluster.
+func (p page) MayChangeCluster() bool { return p.Node(p.Self).Kind == cluster.Manager }
 
 // card is one node.
 type card struct {

@@ -152,10 +152,10 @@ func parse(text []byte, root string, postgres int) (Config, error) {
 			return c, err
 		}
 	}
-	return c, c.check()
+	return c, c.validate()
 }
 
-func (c *Config) check() error {
+func (c *Config) validate() error {
 	if c.Node.Name != "" {
 		if err := cluster.CheckName(c.Node.Name); err != nil {
 			return fmt.Errorf("node.name: %w", err)
