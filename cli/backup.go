@@ -181,7 +181,7 @@ func deleteBackup(c *urfave.Context, m *member, args []string) error {
 	case !isBase && !slices.ContainsFunc(all.Files, func(b backups.FileBackup) bool { return b.ID == id || b.ID[:8] == id }):
 		return fmt.Errorf("there is no backup %q; see 'understudy backup list --all'", id)
 	case !c.Bool("yes"):
-		return usagef("this deletes backup %s for good, with the backups that depend on it; add --yes to confirm", id)
+		return usagef("this permanently deletes backup %s and the backups that depend on it; add --yes to confirm", id)
 	case isBase && state.Runs[backups.Database].IsRunning(time.Now()):
 		return errors.New("a backup of the database is running; repeat the command when it has ended")
 	case isBase:

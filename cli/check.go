@@ -19,7 +19,7 @@ const exitUnknown = 3
 
 func checkCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "check", Usage: "judge the cluster in one line, for Nagios, Icinga or cron; exit code 0 OK, 1 warning, 2 critical, 3 unknown",
+		Name: "check", Usage: "report the cluster's health in one line, for Nagios, Icinga or cron; exit code 0 OK, 1 warning, 2 critical, 3 unknown",
 		UsageText: "understudy cluster check [--json]\n\nexample: understudy cluster check",
 		Flags:     []urfave.Flag{jsonFlag(), timeoutFlag(9 * time.Second)},
 		Action:    checkCluster,

@@ -23,7 +23,7 @@ import (
 
 func doctorCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "doctor", Usage: "look for every known trouble on this host and in the cluster, and say what to do; exit code 1 if there is any",
+		Name: "doctor", Usage: "look for known problems on this host and in the cluster, and say what to do; exit code 1 if there are any",
 		UsageText: "understudy doctor [--json]\n\n" +
 			"On a host that is not a member, it checks what 'cluster start' and 'join' need.\n\nexample: understudy doctor",
 		Flags:  []urfave.Flag{jsonFlag()},

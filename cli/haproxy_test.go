@@ -8,8 +8,8 @@ import (
 // Invalid flags are rejected before the command reads anything.
 func TestHAProxyConfigRefuses(t *testing.T) {
 	for line, words := range map[string]string{
-		"--port http":                    `--port: "http" is neither a port nor two`,
-		"--port 80:":                     `--port: "80:" is neither a port nor two`,
+		"--port http":                    `--port: "http" is not a port, or a pair of ports`,
+		"--port 80:":                     `--port: "80:" is not a port, or a pair of ports`,
 		"--postgres-port 70000":          "--postgres-port: 70000 is not a port",
 		"--read-only-port -1":            "--read-only-port: -1 is not a port",
 		"--bind lb.example":              `--bind: "lb.example" is not an IP address`,

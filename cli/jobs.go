@@ -221,7 +221,7 @@ func cancelJob(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	if found[0].State != jobs.Canceled {
-		return fmt.Errorf("it is too late: %s", describeJob(found[0]))
+		return fmt.Errorf("the job ended before it could be canceled: %s", describeJob(found[0]))
 	}
 	fmt.Fprintln(out(c), describeJob(found[0]))
 	return m.recordEvent(c.Context, cluster.EventJob, fmt.Sprintf("job %d (%s) was canceled", id, found[0].Name), nil)

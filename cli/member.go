@@ -175,7 +175,7 @@ func active(v cluster.View) (cluster.Node, error) {
 	case ok:
 		return n, nil
 	case v.Paused():
-		return n, fmt.Errorf("%w with the lock, and a pause elects none; "+
+		return n, fmt.Errorf("%w with the lock, and a paused cluster holds no election; "+
 			"fix what 'understudy cluster check' reports, or run 'understudy cluster resume'", errNoActive)
 	}
 	return n, fmt.Errorf("%w at the moment; see 'understudy cluster nodes list'", errNoActive)

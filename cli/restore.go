@@ -79,7 +79,7 @@ func onHost(do func(c *urfave.Context, h *restore.Host, args []string) error, na
 // restoreTime reads --at. It is zero for "latest".
 func restoreTime(c *urfave.Context) (time.Time, error) {
 	if !c.IsSet("at") || c.String("at") == "" {
-		return time.Time{}, usagef("say with --at which time to restore; see 'understudy backup list'")
+		return time.Time{}, usagef("--at is missing: give the time to restore; see 'understudy backup list'")
 	}
 	if c.String("at") == "latest" {
 		return time.Time{}, nil

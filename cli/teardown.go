@@ -23,7 +23,7 @@ func teardownCommand() *urfave.Command {
 		Flags: []urfave.Flag{
 			&urfave.BoolFlag{Name: "yes", Usage: "confirm the teardown, which cannot be undone"},
 			&urfave.BoolFlag{Name: "force",
-				Usage: "skip the checks for other members and for the writes of a minority, and pass over a database that does not start"},
+				Usage: "skip the checks for other members and for the writes of a minority, and skip a database that does not start"},
 			timeoutFlag(300 * time.Second),
 		},
 		Action: func(c *urfave.Context) error {

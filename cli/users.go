@@ -86,7 +86,7 @@ func setUser(c *urfave.Context, m *member, args []string) (err error) {
 	if !c.Bool("ask-password") {
 		fmt.Fprintf(out(c), "Password: %s\n", secret)
 	}
-	return m.recordEvent(c.Context, cluster.EventUser, fmt.Sprintf("the user %s is set, as %s", name, user.Role()), nil)
+	return m.recordEvent(c.Context, cluster.EventUser, fmt.Sprintf("the user %s is set, with the role %s", name, user.Role()), nil)
 }
 
 func removeUser(c *urfave.Context, m *member, args []string) error {

@@ -18,8 +18,8 @@ func TestUnsafePlacesAreRefused(t *testing.T) {
 		want    string
 	}
 	attacks := map[string]attack{
-		"a folder that its group can write": {func(h *host) error { return os.Chmod(h.path("."), 0o775) }, "others than root can write"},
-		"a sticky folder above":             {func(h *host) error { return os.Chmod(h.path("/etc"), 0o777|os.ModeSticky) }, "others than root can write"},
+		"a folder that its group can write": {func(h *host) error { return os.Chmod(h.path("."), 0o775) }, "users other than root can write"},
+		"a sticky folder above":             {func(h *host) error { return os.Chmod(h.path("/etc"), 0o777|os.ModeSticky) }, "users other than root can write"},
 		"a hard link to a secret":           {func(h *host) error { return os.Link(h.path("/private/shadow"), h.path("shadow")) }, "hard link"},
 		"a pipe":                            {func(h *host) error { return syscall.Mkfifo(h.path("pipe"), 0o600) }, "move it away"},
 		"a name that is not UTF-8":          {func(h *host) error { return os.WriteFile(h.path("caf\xe9"), nil, 0o600) }, "not valid UTF-8"},
@@ -37,7 +37,7 @@ func TestUnsafePlacesAreRefused(t *testing.T) {
 		attacks["a folder of the application"] = attack{func(h *host) error {
 			must(h.t, os.Mkdir(h.path("cache"), 0o755))
 			return os.Chown(h.path("cache"), 1, 1)
-		}, "others than root can write"}
+		}, "users other than root can write"}
 		attacks["a link of the application"] = attack{func(h *host) error {
 			must(h.t, os.Symlink(h.path("/private/shadow"), h.path("link")))
 			return os.Lchown(h.path("link"), 1, 1)
@@ -147,7 +147,7 @@ func TestOffersAreNotTrusted(t *testing.T) {
 		"a name twice":     {app, files{top, file("up", cluster.ConfigFolder, 0o755), file("up", cluster.ConfigLink, 0o777)}, "invalid name"},
 		"a link on top":    {app, files{file(".", cluster.ConfigLink, 0o777)}, "symbolic link"},
 		"setuid":           {app, files{top, file("evil", cluster.ConfigRegular, 0o4755)}, "invalid mode"},
-		"an open folder":   {app, files{file(".", cluster.ConfigFolder, 0o777), evil}, "others than root"},
+		"an open folder":   {app, files{file(".", cluster.ConfigFolder, 0o777), evil}, "users other than root"},
 		"a device":         {app, files{top, file("evil", "device", 0o644)}, "not a file"},
 		"nothing":          {app, nil, "lacks"},
 		"too much":         {app, files{top, huge}, "more than"},

@@ -120,7 +120,7 @@ func (t tree) checkParent(dir string) error {
 
 func (t tree) checkFolder(dir string, f cluster.ConfigFile) error {
 	if !t.accounts.isRoot(f.Owner) || f.Mode&0o022 != 0 {
-		return fmt.Errorf("others than root can write to the folder %s; give it to root and run 'chmod go-w' on it, or list it under files: instead", dir)
+		return fmt.Errorf("users other than root can write to the folder %s; give it to root and run 'chmod go-w' on it, or list it under files: instead", dir)
 	}
 	return nil
 }

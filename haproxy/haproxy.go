@@ -44,7 +44,7 @@ func ParsePort(s string) (Port, error) {
 	b, errB := strconv.ParseUint(bind, 10, 16)
 	n, errN := strconv.ParseUint(node, 10, 16)
 	if errB != nil || errN != nil || b == 0 || n == 0 {
-		return Port{}, fmt.Errorf("%q is neither a port nor two, as in 80:8080", s)
+		return Port{}, fmt.Errorf("%q is not a port, or a pair of ports such as 80:8080", s)
 	}
 	return Port{int(b), int(n)}, nil
 }
@@ -79,7 +79,7 @@ func (c Config) check() error {
 	taken := map[int]bool{}
 	for _, l := range slices.Concat(c.Listens(), c.readOnly()) {
 		if taken[l.Bind] {
-			return fmt.Errorf("port %d of the load balancer is asked for twice", l.Bind)
+			return fmt.Errorf("port %d of the load balancer is given twice", l.Bind)
 		}
 		taken[l.Bind] = true
 	}

@@ -99,7 +99,7 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 			continue
 		}
 		if err = d.queue.Advance(ctx, j.Name, now, run); err == nil && !run && last.Before(now) {
-			d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %s has missed its run of %s, and skips it", j.Name, next.Format(time.RFC3339)), nil)
+			d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %s has missed its run at %s, and skips it", j.Name, next.Format(time.RFC3339)), nil)
 		}
 		last = now
 	}
@@ -217,5 +217,5 @@ func (d *dispatcher) stuck(all []cluster.JobSummary) string {
 }
 
 func waitReason(name string, why error) string {
-	return fmt.Sprintf("jobs of the name %s wait: %v", name, why)
+	return fmt.Sprintf("jobs named %s are waiting: %v", name, why)
 }

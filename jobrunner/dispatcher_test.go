@@ -313,7 +313,7 @@ func TestJobWaitsForAValidConfiguration(t *testing.T) {
 	waitForAttempt()
 	loaded <- errors.New("unknown field mail")
 	waitForAttempt()
-	if got, want := n.report(ctx).Problem, "jobs of the name import wait: a has not started one: unknown field mail"; got != want {
+	if got, want := n.report(ctx).Problem, "jobs named import are waiting: a has not started one: unknown field mail"; got != want {
 		t.Errorf("during the next try, the problem is %q, want %q", got, want)
 	}
 	loaded <- nil

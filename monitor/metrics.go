@@ -179,7 +179,7 @@ func (g gauges) ofHost(s *dashboard.State) {
 		g.set("jobs_waiting", "Jobs that wait for their turn or for a retry.", float64(j.Waiting), "name", j.Name)
 		g.set("jobs_failed", "Jobs that have failed in the last 24 hours.", float64(j.Failed), "name", j.Name)
 		if !j.LastSuccess.IsZero() {
-			g.set("jobs_last_success_timestamp_seconds", "When a job has last succeeded.", float64(j.LastSuccess.Unix()), "name", j.Name)
+			g.set("jobs_last_success_timestamp_seconds", "When a job last succeeded.", float64(j.LastSuccess.Unix()), "name", j.Name)
 		}
 	}
 	if at := r.Vitals.CertExpires; !at.IsZero() {

@@ -105,7 +105,7 @@ func UpdateRecord(file string, change func(*Record) error) error {
 }
 
 // ErrUnfinished means that start or join has not finished, and still owns the record.
-var ErrUnfinished = errors.New("start or join has not ended yet")
+var ErrUnfinished = errors.New("start or join has not finished yet")
 
 // ErrOtherCluster means that Consul holds another cluster than this host's, or none. Consul's data
 // may have been wiped, which must not be mistaken for a new cluster.

@@ -37,7 +37,7 @@ const (
 
 func (j *judge) host(n Node) {
 	if output, fails := n.Failure(cluster.CheckStorage); fails {
-		remedy := "Look for errors of the disk with 'journalctl -k' on that node."
+		remedy := "Look for disk errors with 'journalctl -k' on that node."
 		switch {
 		case strings.Contains(output, cluster.MountHint):
 			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
@@ -50,7 +50,7 @@ func (j *judge) host(n Node) {
 	if v.StateLost {
 		effect := ""
 		if n.Kind == cluster.Manager {
-			effect = ", so it answers no election"
+			effect = ", so it cannot take part in elections"
 		}
 		j.add(Disk, n.Name, Critical, "See \"A host has lost its state\" in docs/guides/troubleshooting.md.",
 			"%s has lost its state in /var/lib/understudy%s", n.Name, effect).addCauses("state")

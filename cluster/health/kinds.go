@@ -79,7 +79,7 @@ func Kinds() []Rule {
 		{Address, 10 * time.Second, "the stable address, if any, is on the active node"},
 		{Files, 30 * time.Second, "every node has the files"},
 		{FilesHeld, 5 * time.Second, "no removal or conflict of files waits for you"},
-		{KeptWrites, 0, "no writes are kept aside"},
+		{KeptWrites, 0, "no diverged writes wait for your review"},
 		{Config, time.Minute, "every node has the configuration and PostgreSQL's settings"},
 		{Disk, 5 * time.Second, "the disks have room, and no node has lost its state"},
 		{Certificate, 0, "the certificates last for another month"},

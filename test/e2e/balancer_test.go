@@ -97,7 +97,7 @@ func sameConfigEverywhere(t *testing.T, g *testCluster) {
 	}
 	haproxytest.Check(t, text)
 	haproxytest.Check(t, g.haproxyConfig(t, "node2", "--plain"))
-	expect(t, g.runHAProxyConfig(t, "node2", "--port", "5432"), 2, "port 5432 of the load balancer is asked for twice")
+	expect(t, g.runHAProxyConfig(t, "node2", "--port", "5432"), 2, "port 5432 of the load balancer is given twice")
 }
 
 // queryBalancer runs a query through the load balancer and returns its result as text.
