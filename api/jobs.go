@@ -141,7 +141,7 @@ func forApplication(j Jobs, do func(JobQueue, *http.Request) (JobStatus, error))
 	}
 }
 
-// queueError takes a failure of the database for temporary: a failover may be under way.
+// queueError treats a database failure as temporary: a failover may be under way.
 func queueError(err error) *Error {
 	if known, ok := errors.AsType[*Error](err); ok {
 		return known

@@ -25,9 +25,9 @@ type Admitter interface {
 
 // Voter takes part in elections.
 type Voter interface {
-	// Detach answers an election that the node named by holds.
+	// Detach answers an election. by is the node that holds it.
 	Detach(ctx context.Context, by string, epoch cluster.Epoch, seen uint64) (election.Answer, error)
-	// OfferWAL lets the node named to catch up from this node's WAL. This node must have promised
+	// OfferWAL lets another node, to, catch up from this node's WAL. This node must have promised
 	// the epoch.
 	OfferWAL(ctx context.Context, to string, epoch cluster.Epoch) (cluster.WALOffer, error)
 	ConfirmActive(ctx context.Context, active string, epoch cluster.Epoch) (renewed bool, err error)
@@ -169,7 +169,7 @@ type PingReply struct {
 	UnusableLeader string `json:"unusable_leader,omitempty"` // see cluster.VerdictReport
 }
 
-// DetachRequest is the body of POST /api/v1/detach; the reply is a
+// DetachRequest is the body of POST /api/v1/detach; the reply is an
 // election.Answer.
 type DetachRequest struct {
 	Epoch cluster.Epoch `json:"epoch"`

@@ -22,9 +22,9 @@ type Trusted struct {
 	CAs    []Info `json:"cas"`
 }
 
-// NeedsRenewal reports whether this node's certificate is due. It is after two thirds of its
-// lifetime, and if it is not valid yet: a clock that was far ahead has signed it then. A clock that
-// is behind even the CA is wrong itself.
+// NeedsRenewal reports whether this node's certificate has used two thirds of its lifetime, or is
+// not valid yet because the signer's clock was far ahead. If the CA is not valid yet either, the
+// local clock is wrong instead.
 func (t Trusted) NeedsRenewal(now time.Time) bool {
 	own := t.Own
 	if now.Before(own.NotBefore) {

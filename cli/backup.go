@@ -51,7 +51,7 @@ func backupCommand() *urfave.Command {
 	}
 }
 
-// runTask has a node run a task, and shows its progress and its result.
+// runTask asks a node to run a task, and shows its progress and its result.
 func (m *member) runTask(c *urfave.Context, p *progress, name string, t backups.Task) (run backups.Run, err error) {
 	err = p.run(name, func() error {
 		run, err = backup.RunNow(c.Context, m.reg, t, p.Tick)

@@ -219,7 +219,7 @@ func checkDaemons(ctx context.Context, h *node.Host) error {
 	return errors.Join(problems...)
 }
 
-// diagnose returns a line for each kind of trouble, and then the advice.
+// diagnose returns a line for each kind of alarm, and then the advice.
 func diagnose(s health.Snapshot) (findings []finding) {
 	alarms := health.Alarms(s)
 	for _, rule := range health.Kinds() {

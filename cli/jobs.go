@@ -161,7 +161,7 @@ func showJobLogs(c *urfave.Context, m *member, args []string) error {
 
 // printJobLog writes a job's output to w, and remarks to standard error.
 func (m *member) printJobLog(c *urfave.Context, id int64, w io.Writer, follow bool) (jobs.Job, error) {
-	output := printableWriter(w) // a job must not steer root's terminal
+	output := printableWriter(w) // a job must not send escape sequences to root's terminal
 	defer output.Close()
 	for at := (jobs.Cursor{ID: id}); ; {
 		log, err := askQueue(c.Context, m, m.peers.JobLog, at)

@@ -109,8 +109,7 @@ func mergeLogs(logs map[string][]string) string {
 	return b.String()
 }
 
-// writeArchive writes what somebody needs who helps from afar. It leaves out understudy.yaml, which
-// may hold secrets.
+// writeArchive writes a support bundle. It leaves out understudy.yaml, which may hold secrets.
 func (m *member) writeArchive(c *urfave.Context, file string, logs map[string][]string, missing error) error {
 	var findings bytes.Buffer
 	printFindings(&findings, examine(c))

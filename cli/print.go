@@ -35,7 +35,7 @@ func show(c *urfave.Context, v any, text func(io.Writer)) error {
 }
 
 // PrintableText replaces control characters, except newlines and tabs. Errors and output can hold
-// text from other nodes or from the application, which must not steer the operator's terminal.
+// text from other nodes or from the application, which must not control the operator's terminal.
 func PrintableText(text string) string {
 	return strings.Map(blankControl, text)
 }

@@ -16,7 +16,7 @@
 //   - connectivity/: finds out whether a node is cut off.
 //   - wal/: positions and timelines in PostgreSQL's write-ahead log.
 //   - history/: turns events into one record for each failover.
-//   - health/ and alert/: what raises an alarm, and who is told when.
+//   - health/ and alert/: what raises an alarm, and when an alert is sent.
 //   - backups/: when a backup is due, and what can be restored.
 //   - jobs/: when and where a job runs, and whether it runs again.
 //

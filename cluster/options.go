@@ -148,8 +148,8 @@ func boolean(s string) error {
 	return nil
 }
 
-// ttlFactor validates check_ttl_multiplier. The shortest TTL is 5 s, and a Consul agent may wait 1
-// s for a new Raft leader before it accepts a check update. With a factor below 0.3, every Raft
+// ttlFactor validates check_ttl_multiplier. The shortest TTL is 5 s, and a Consul agent may wait
+// 1 s for a new Raft leader before it accepts a check update. With a factor below 0.3, every Raft
 // election would cause a failover.
 func ttlFactor(s string) error {
 	f, err := strconv.ParseFloat(s, 64)

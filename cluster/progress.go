@@ -14,7 +14,7 @@ const (
 	maxSilence = 10 * time.Minute
 )
 
-// Progress is how a standby gets on with following a new active node. In sync_mode strict, that
+// Progress tracks a standby that is trying to follow a new active node. In sync_mode strict, that
 // node waits for it as long as it makes progress. Each method returns the next value.
 type Progress struct {
 	Epoch    Epoch     // of the active node
@@ -22,7 +22,7 @@ type Progress struct {
 	At       time.Time // of its last progress
 }
 
-// Observed begins anew when the standby sees another node that has promoted.
+// Observed starts over when the standby sees another node that has promoted.
 func (p Progress) Observed(now time.Time, o Observation) Progress {
 	if o.hasActivePeer() && o.View.Leader.Epoch != p.Epoch {
 		return Progress{Epoch: o.View.Leader.Epoch, At: now}

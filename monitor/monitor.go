@@ -25,8 +25,8 @@ import (
 	"github.com/understudy-ha/understudy/node/config"
 )
 
-// pace is how often the monitor polls, and how long it rests after news. Most news come during a
-// failover, which needs the processor more than we do.
+// pace is how often the monitor polls, and how long it waits after a change. Most changes come
+// during a failover, which needs the processor more than we do.
 type pace struct{ poll, rest time.Duration }
 
 var (

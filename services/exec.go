@@ -24,7 +24,7 @@ type Op string
 const (
 	OpStart      Op = "start"
 	OpStop       Op = "stop"
-	OpRestart    Op = "restart" // goes on if the client dies
+	OpRestart    Op = "restart" // continues if the client dies
 	OpKill       Op = "kill"
 	OpEnable     Op = "enable"
 	OpDisable    Op = "disable"

@@ -34,7 +34,7 @@ func HTTP(ctx context.Context, c config.Check, address string) (ok bool, output 
 	}
 	req.Host = c.Host
 	req.Header.Set("User-Agent", "understudy-check")
-	// Each attempt connects anew, as a new client would. It uses no proxy and follows no redirect.
+	// Each attempt reconnects, as a new client would. It uses no proxy and follows no redirect.
 	transport := &http.Transport{DisableKeepAlives: true,
 		TLSClientConfig: &tls.Config{ServerName: (&url.URL{Host: c.Host}).Hostname(), MinVersion: tls.VersionTLS12}}
 	client := http.Client{Transport: transport,

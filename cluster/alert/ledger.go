@@ -1,4 +1,4 @@
-// Package alert decides what operators are told, and when.
+// Package alert decides which alerts are sent, and when.
 //
 // A Ledger records what they were told and what is still to be sent. The sender compares it with
 // the cluster's state, and stores the difference before it sends anything. So a process may die at
@@ -148,7 +148,7 @@ func (l *Ledger) AdvanceLocal(in Input) {
 	l.shrink()
 }
 
-// ownKinds lists the trouble of its own that a node can see without Consul.
+// ownKinds lists the kinds of alarm that a node can raise about itself without Consul.
 var ownKinds = []health.Kind{health.Application, health.Address, health.Disk, health.Certificate}
 
 // canJudgeLocally is CanJudge for the alarms of a node's own ledger.
@@ -189,7 +189,7 @@ func (l *Ledger) dropMinorityFailovers() {
 	l.dropNotices(func(n Notice) bool { return n.Name == Failover && n.Minority })
 }
 
-// Alarms returns the raised alarms, the gravest first.
+// Alarms returns the raised alarms, the worst first.
 func (l *Ledger) Alarms() []health.Alarm {
 	alarms := slices.Collect(maps.Values(l.Raised))
 	health.Sort(alarms)
@@ -260,7 +260,7 @@ func (l *Ledger) raise(in Input, a health.Alarm, due bool) {
 	} else if raised && a.Severity.Rank() <= before.Severity.Rank() {
 		a.Causes = in.Tracker.lastingCauses(a, before.Causes)
 	}
-	// These hide causes that may still hold: all but the gravest, or the checks of a stopped unit.
+	// These hide causes that may still hold: all but the worst, or the checks of a stopped unit.
 	if a.Kind == health.Backup || a.Kind == health.Application {
 		a.Causes = slices.Concat(a.Causes, before.Causes)
 	}

@@ -50,7 +50,7 @@ func (l *Ledger) Message(i Incident, s health.Snapshot, changes []history.Change
 	}
 	switch {
 	case len(m.Events) > 0:
-		// The first of the gravest events leads. A failover before it does so as its likely cause.
+		// The first of the worst events leads. A failover before it does so as its likely cause.
 		lead := slices.IndexFunc(m.Events, func(n Notice) bool { return n.Name == Failover || n.Severity == m.Severity })
 		m.Summary = m.Events[max(lead, 0)].Text
 		if more := len(m.Events) - 1; more > 0 {

@@ -11,7 +11,7 @@ import (
 )
 
 // shrink drops notices until the rest has room. The alarm whose notices take the most loses its
-// oldest. So a node with ever new trouble does not displace other news.
+// oldest. So a node that keeps raising alarms does not displace other notices.
 func (l *Ledger) shrink() {
 	sizes, byKey, total := map[string]int{}, map[string]int{}, 0 // sizes is by ID
 	var notices []Notice

@@ -293,7 +293,7 @@ func (s State) IsDeleting(now time.Time) bool {
 	return s.Runs[Files].Deleting && s.Runs[Files].IsRunning(now)
 }
 
-// Note stores a node's report if it is news or a heartbeat is due, and forgets former members.
+// Note stores a node's report if it has changed or a heartbeat is due, and drops former members.
 func (s *State) Note(name string, n Node, v cluster.View, now time.Time) {
 	old := s.Nodes[name]
 	if n.Seen = old.Seen; n == old && now.Sub(old.Seen).Abs() < HeartbeatEvery {

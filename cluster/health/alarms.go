@@ -18,7 +18,7 @@ type Alarm struct {
 	Severity Severity `json:"severity"`
 	Text     string   `json:"text"`
 	Remedy   string   `json:"remedy"`
-	// Causes is set if the alarm can have several, such as the names of jobs. A new one is news.
+	// Causes is set if the alarm can have several, such as the names of jobs. A new one is sent.
 	Causes []string `json:"causes,omitempty"`
 }
 
@@ -31,7 +31,7 @@ func (a Alarm) Key() string {
 	return string(a.Kind) + "/" + a.Node
 }
 
-// IsWorseThan reports whether an alarm is news to somebody who knows an earlier one with its key.
+// IsWorseThan reports whether an alarm must be sent again, after an earlier one with its key.
 func (a Alarm) IsWorseThan(before Alarm) bool {
 	return a.Severity.Rank() > before.Severity.Rank() ||
 		a.Kind == Offline && before.Kind == Replication ||
@@ -70,7 +70,7 @@ func Worst(alarms []Alarm) Severity {
 	return worst
 }
 
-// Sort puts the gravest alarms first.
+// Sort puts the worst alarms first.
 func Sort(alarms []Alarm) {
 	slices.SortStableFunc(alarms, func(a, b Alarm) int {
 		return cmp.Or(b.Severity.Rank()-a.Severity.Rank(), a.Kind.index()-b.Kind.index(), strings.Compare(a.Node, b.Node))
@@ -86,7 +86,7 @@ const (
 	expiresNow  = 7 * day
 )
 
-// Alarms returns what is wrong now, the gravest first. Keys are unique.
+// Alarms returns what is wrong now, the worst first. Keys are unique.
 func Alarms(s Snapshot) []Alarm {
 	j := &judge{Snapshot: s, active: s.Active()}
 	if a, ok := s.Outdated(); ok {

@@ -67,8 +67,8 @@ func (j *judge) host(n Node) {
 }
 
 // disks is critical only for the active node. Only the database's disk causes a failover. For any
-// other, an operator must act. A full disk has the cause of a low one too, so that some new room is
-// no news.
+// other, an operator must act. A full disk has the cause of a low one too, so the alarm is not sent
+// again when a full disk becomes a low one.
 func (j *judge) disks(n Node) {
 	var others []cluster.Disk
 	for _, d := range n.Report.Vitals.Disks {

@@ -16,7 +16,7 @@ type judge struct {
 	alarms []Alarm
 }
 
-// add returns the first alarm with a key, so callers name the gravest cause first. If that alarm
+// add returns the first alarm with a key, so callers name the worst cause first. If that alarm
 // has Causes, it gets the texts of the later ones too. The result is valid until the next call.
 func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
 	const longest = 400 // a node's report may hold any text

@@ -18,10 +18,10 @@ const (
 // Rank orders severities. It is also the exit code that Nagios expects.
 func (s Severity) Rank() int { return max(0, slices.Index([]Severity{Info, Warning, Critical}, s)) }
 
-// Kind is a kind of trouble.
+// Kind is a kind of alarm.
 type Kind string
 
-// The kinds of trouble. Kinds describes them.
+// The kinds of alarm. Kinds describes them.
 const (
 	Outdated    Kind = "outdated"
 	NoActive    Kind = "no-active"
@@ -58,14 +58,14 @@ var fromVitals = []Kind{KeptWrites, Config, Disk, Certificate, Backup, BackupDri
 // result.
 var fromChecks = []Kind{Application, Disk, Files}
 
-// Rule describes a kind of trouble.
+// Rule describes a kind of alarm.
 type Rule struct {
 	Kind Kind
 	Hold time.Duration // how long the trouble must last before it is raised
 	Good string        // what is true without it
 }
 
-// Kinds lists all kinds of trouble, the gravest first.
+// Kinds lists all kinds of alarm, the worst first.
 func Kinds() []Rule {
 	return []Rule{
 		{Outdated, 5 * time.Second, "no node has seen a newer state than Consul has"},

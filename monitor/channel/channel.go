@@ -14,7 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/node/config"
 )
 
-// Channel is one way to tell somebody.
+// Channel is one way to send an alert.
 type Channel struct {
 	Name string // the same on all nodes with the same configuration
 	// Send sends a message. After an error, the caller sends it again.

@@ -1,4 +1,4 @@
-// Package dashboard serves the page on which people watch and steer the cluster, and the API of
+// Package dashboard serves the page on which people watch and manage the cluster, and the API of
 // remote commands.
 //
 // The server renders each section of the page. It does so once for all open pages, and sends them

@@ -216,7 +216,7 @@ func (p page) Failover() *failover {
 // calendarDay is one box of the history.
 type calendarDay struct {
 	X     int
-	Class string // the gravest kind of change
+	Class string // the worst kind of change
 	Title string
 }
 

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// Alerts says whom this host tells about trouble, if it is the node that sends the alerts.
+// Alerts says where this host sends alerts, if it is the node that sends them.
 type Alerts struct {
 	Hooks       []string      `yaml:"hooks,omitempty"` // paths of programs
 	HookTimeout time.Duration `yaml:"hook_timeout,omitempty"`

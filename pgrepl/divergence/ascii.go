@@ -11,8 +11,8 @@ import (
 	"unicode"
 )
 
-// needsEscape reports whether a script must not have a character. A control character could steer
-// the terminal. NUL has no escape, so plainText rejects it.
+// needsEscape reports whether a script must not have a character. A control character could start
+// an escape sequence. NUL has no escape, so plainText rejects it.
 func needsEscape(r rune) bool {
 	return r > unicode.MaxASCII || unicode.IsControl(r) && r != '\n' && r != '\t' && r != 0
 }
