@@ -12,14 +12,19 @@ import (
 
 // collationsSQL lists the collations in use whose recorded version is not the one of this host. The
 // catalog is replicated, so every node compares itself with the host that built the indexes.
+// The owner of a collation chooses its recorded version, which may have any length.
 const collationsSQL = `with used as materialized (
 		select 'the default collation' name, datcollversion recorded, pg_database_collation_actual_version(oid) actual
 		from pg_database where datname = current_database()
 		union all
 		select 'collation ' || quote_ident(collname), collversion, pg_collation_actual_version(oid) from pg_collation
 		where collversion is not null and oid in (select unnest(indcollation::oid[]) from pg_index))
-	select format('%s of database %I has version %s here, not %s', name, current_database(), actual, recorded)
+	select format('%s of database %I has version %s here, not %s', name, current_database(), actual, left(recorded, 40))
 	from used where recorded <> actual order by 1`
+
+// maxMismatches is how many collations CheckCollations names. Its text is part of the node's report,
+// which other nodes read only up to 1 MiB.
+const maxMismatches = 5
 
 // CheckCollations describes the collations whose sort order on this host may differ from the
 // indexes, and how to fix that. A database that this host cannot open counts too. It returns "" if
@@ -51,6 +56,9 @@ func (m *Monitor) CheckCollations(ctx context.Context) (string, error) {
 	}
 	if len(all) == 0 {
 		return "", errors.Join(errs...)
+	}
+	if more := len(all) - maxMismatches; more > 0 {
+		all = append(all[:maxMismatches], fmt.Sprintf("%d more", more))
 	}
 	return "queries may miss rows, and unique indexes may admit duplicates: " + strings.Join(all, "; ") +
 		". Install the same release of the operating system on all hosts. If that is a new one, run REINDEX DATABASE on the " +

@@ -33,3 +33,24 @@ func TestCheckCollationsFindsMissingLocale(t *testing.T) {
 		t.Errorf("with the locale: got %q, %v", got, err)
 	}
 }
+
+// A role that may create a table also chooses the version of a collation, and how many there are.
+// The text goes into the report of every manager, and no node reads a report of over 1 MiB.
+func TestApplicationCannotMakeTheCollationWarningLong(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.56")
+	n.sql(t, "create role app; create schema app authorization app")
+	n.sql(t, `do $$ begin
+		set local role app;
+		for i in 0..99 loop
+			execute format('create collation app.c%s (provider = icu, locale = ''de'', version = %L)', i,
+				repeat('<', case i when 0 then 200000 else 100 end));
+			execute format('create table app.t%s (name text collate app.c%1$s primary key)', i);
+		end loop;
+	end $$`)
+	got, err := n.Monitor.CheckCollations(ctxOf(t))
+	must(t, err)
+	if len(got) > 2000 || !strings.Contains(got, "collation c0 ") || !strings.Contains(got, "; 95 more. Install") {
+		t.Errorf("got %d bytes: %.2000s", len(got), got)
+	}
+}
