@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/internal/logs"
 )
 
 const (
@@ -22,6 +23,11 @@ const (
 	// warnOfLostIndexFor is how long a successor warns after the former active node came back
 	// without its index. That node can never prove that it has sent everything.
 	warnOfLostIndexFor = time.Hour
+
+	// maxQuotedName and maxText limit the names and the texts in a report, which other nodes read
+	// only up to 1 MiB. A name may have 32 KB, and JSON can make it six times as long.
+	maxQuotedName = 500
+	maxText       = 4000
 )
 
 // comparison is how this node and a peer differ, over all folders.
@@ -114,6 +120,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		r.Warnings = append(r.Warnings, cluster.Plural(folders.conflicts, "file")+" changed on two nodes; "+
 			"the conflict copies may disturb the application; see 'understudy files conflicts'")
 	}
+	cutTexts(&r)
 	if r.Problem != "" {
 		conditions = append(conditions, condition{"problem", "file sync fails on " + self + ": " + r.Problem, "file sync works again on " + self})
 	}
@@ -122,6 +129,19 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 			"no folder on " + self + " counts as an old copy any more"})
 	}
 	return r, conditions
+}
+
+// cutTexts shortens all parts of a report that can hold the name of a file.
+func cutTexts(r *cluster.FilesReport) {
+	r.Problem, r.Unlinked = logs.Cut(r.Problem, maxText), logs.Cut(r.Unlinked, maxText)
+	for i, warning := range r.Warnings {
+		r.Warnings[i] = logs.Cut(warning, maxText)
+	}
+	r.Lacks.Oldest = logs.Cut(r.Lacks.Oldest, maxQuotedName)
+	for name, lag := range r.Peers {
+		lag.Oldest = logs.Cut(lag.Oldest, maxQuotedName)
+		r.Peers[name] = lag
+	}
 }
 
 type folderStatus struct {

@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -152,4 +153,36 @@ func TestAPathThatIsTooLongForTheIndexIsUnreadable(t *testing.T) {
 	}
 	must(t, os.Rename(a.path("deep"), filepath.Join(outside, "deep")))
 	eventually(t, "a works again", func() bool { return a.wait(time.Second) == nil })
+}
+
+// The application chooses the names, and JSON can make them six times as long. The report names a
+// file for each folder and each peer, and no node reads a report of over 1 MiB.
+func TestLongNamesDoNotMakeTheReportLong(t *testing.T) {
+	_, a, b := pair(t)
+	a.sendTo(b)
+	b.stop()
+	outside := t.TempDir()
+	root, err := os.OpenRoot(outside)
+	must(t, err)
+	defer root.Close()
+	deep := "deep" + strings.Repeat("/"+strings.Repeat("<", 250), 135)
+	must(t, root.MkdirAll(deep, 0o755))
+	must(t, os.Rename(filepath.Join(outside, "deep"), a.path("deep")))
+	eventually(t, "a has a problem", func() bool { return a.report().Problem != "" })
+	eventually(t, "b lacks only long names", func() bool {
+		a.engine.folders[0].with(func(r *replica.Replica) {
+			for name := deep[:30000]; name != "."; name = filepath.Dir(name) {
+				if e := r.Get(name); e.IsDir() {
+					r.Peer("b").Receive(e, time.Now())
+				}
+			}
+		})
+		return len(a.report().Peers["b"].Oldest) > 300
+	})
+	r := a.report()
+	text, err := json.Marshal(r)
+	must(t, err)
+	if len(text) > 16<<10 || !strings.HasSuffix(r.Problem, "file name too long") {
+		t.Errorf("the report has %d bytes; problem: %.100s", len(text), r.Problem)
+	}
 }

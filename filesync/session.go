@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -402,5 +403,5 @@ func (f *failures) summary(verb string) error {
 		return nil
 	}
 	first := slices.Min(slices.Collect(maps.Keys(f.byName)))
-	return fmt.Errorf("cannot %s %s, such as %q: %w", verb, cluster.Plural(len(f.byName), "file"), first, f.byName[first])
+	return fmt.Errorf("cannot %s %s, such as %q: %w", verb, cluster.Plural(len(f.byName), "file"), logs.Cut(first, maxQuotedName), f.byName[first])
 }
