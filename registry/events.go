@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -26,6 +27,9 @@ const (
 
 	// MaxEvents is how many of the newest events are kept.
 	MaxEvents = 500
+
+	// maxMessage keeps an event below Consul's limit of 512 KiB. JSON can make it six times as long.
+	maxMessage = 16 << 10
 )
 
 // EventID returns a unique event ID that sorts by time.
@@ -44,8 +48,8 @@ func (c *Events) Append(ctx context.Context, e Event) (Event, error) {
 	return e, c.Trim(ctx)
 }
 
-// Put stores an event. It fills in At and ID if they are empty. After an error, retry with the
-// returned event: no ID is stored twice.
+// Put stores an event. It fills in At and ID if they are empty, and cuts a long message. After an
+// error, retry with the returned event: no ID is stored twice.
 func (c *Events) Put(ctx context.Context, e Event) (Event, error) {
 	if e.At.IsZero() {
 		e.At = time.Now().UTC()
@@ -53,7 +57,9 @@ func (c *Events) Put(ctx context.Context, e Event) (Event, error) {
 	if e.ID == "" {
 		e.ID = EventID(e.At)
 	}
-	_, err := c.cas(ctx, prefixEvents+e.ID, encode(e), 0)
+	stored := e
+	stored.Message = logs.Cut(e.Message, maxMessage)
+	_, err := c.cas(ctx, prefixEvents+e.ID, encode(stored), 0)
 	return e, err
 }
 

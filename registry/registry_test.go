@@ -55,6 +55,7 @@ func TestRegistry(t *testing.T) {
 		{"checks keep their state", testChecks},
 		{"DNS returns the node by its role", testAnnounce},
 		{"events are bounded", testEvents},
+		{"a long event is cut", testLongEvent},
 		{"events are watched", testWatchEvents},
 		{"changes are archived for 90 days", testArchive},
 		{"tokens", testTokens},
