@@ -28,8 +28,10 @@ const (
 	// MaxEvents is how many of the newest events are kept.
 	MaxEvents = 500
 
-	// maxMessage keeps an event below Consul's limit of 512 KiB. JSON can make it six times as long.
+	// maxMessage and maxData keep an event below Consul's limit of 512 KiB. JSON can make the message
+	// six times as long.
 	maxMessage = 16 << 10
+	maxData    = 384 << 10
 )
 
 // EventID returns a unique event ID that sorts by time.
@@ -48,8 +50,8 @@ func (c *Events) Append(ctx context.Context, e Event) (Event, error) {
 	return e, c.Trim(ctx)
 }
 
-// Put stores an event. It fills in At and ID if they are empty, and cuts a long message. After an
-// error, retry with the returned event: no ID is stored twice.
+// Put stores an event. It fills in At and ID if they are empty. It cuts a long message, and leaves
+// out long data. After an error, retry with the returned event: no ID is stored twice.
 func (c *Events) Put(ctx context.Context, e Event) (Event, error) {
 	if e.At.IsZero() {
 		e.At = time.Now().UTC()
@@ -59,6 +61,9 @@ func (c *Events) Put(ctx context.Context, e Event) (Event, error) {
 	}
 	stored := e
 	stored.Message = logs.Cut(e.Message, maxMessage)
+	if len(e.Data) > maxData {
+		stored.Data = nil
+	}
 	_, err := c.cas(ctx, prefixEvents+e.ID, encode(stored), 0)
 	return e, err
 }

@@ -56,6 +56,7 @@ func TestRegistry(t *testing.T) {
 		{"DNS returns the node by its role", testAnnounce},
 		{"events are bounded", testEvents},
 		{"a long event is cut", testLongEvent},
+		{"an event loses long data", testEventWithLongData},
 		{"events are watched", testWatchEvents},
 		{"changes are archived for 90 days", testArchive},
 		{"tokens", testTokens},
