@@ -14,6 +14,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/jobrunner/queue"
 	"github.com/understudy-ha/understudy/node/config"
@@ -23,6 +24,7 @@ const (
 	requeueEvery = 10 * time.Second
 	// eventEvery limits the events about failed commands of one name. Interruptions always get one.
 	eventEvery = time.Minute
+	maxReason  = 1000 // bytes
 )
 
 // dispatcher works on the queue while this node is active.
@@ -216,6 +218,8 @@ func (d *dispatcher) stuck(all []cluster.JobSummary) string {
 	return ""
 }
 
+// waitReason is for the node's report, which other nodes read only up to 1 MiB. So it cuts why,
+// whose text a runner or the job's user may have chosen.
 func waitReason(name string, why error) string {
-	return fmt.Sprintf("jobs named %s are waiting: %v", name, why)
+	return fmt.Sprintf("jobs named %s are waiting: %s", name, logs.Cut(why.Error(), maxReason))
 }

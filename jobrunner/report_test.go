@@ -1,0 +1,51 @@
+package jobrunner
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/jobrunner/queue"
+	"github.com/understudy-ha/understudy/node"
+)
+
+// refusingExecutor answers every order with an error that has this message.
+type refusingExecutor string
+
+func (e refusingExecutor) Attempt(context.Context, jobs.Order) (jobs.Reply, error) {
+	return jobs.Reply{}, api.Errorf(http.StatusForbidden, api.CodeForbidden, "%s", string(e))
+}
+
+// runningUnits has every executor's socket started already.
+type runningUnits struct{ node.Units }
+
+func (runningUnits) Start(context.Context, string) error { return nil }
+
+// A runner, or the user of a job, chooses the text with which it refuses an attempt. The active
+// node's report quotes that text, and no node reads a report of over 1 MiB.
+func TestARefusalCannotMakeTheReportLong(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.15.126", "true", false)
+	n.useExecutor(t, refusingExecutor("no room"+strings.Repeat("<", 174_700)))
+	n.local.units = runningUnits{}
+	d := n.newTerm(t.Context(), t)
+	n.problem.Store(new(""))
+	n.dispatcher.Store(d)
+	id, err := d.queue.Enqueue(t.Context(), jobs.Request{Name: "import"})
+	must(t, err)
+	job := queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }}
+	if d.start(t.Context(), job, n.host.Config.Jobs[0], queue.Record{}) == nil {
+		t.Fatal("the attempt has started")
+	}
+	r := n.report(t.Context())
+	text, err := json.Marshal(cluster.Report{Vitals: cluster.Vitals{Jobs: r}})
+	must(t, err)
+	if len(text) > 16<<10 || !strings.Contains(r.Problem, "no room") {
+		t.Errorf("the report has %d bytes; problem: %.200s", len(text), r.Problem)
+	}
+}
