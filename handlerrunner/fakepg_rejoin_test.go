@@ -45,10 +45,20 @@ func (p *fakePG) Rewind(ctx context.Context, source cluster.Upstream, _ func(str
 		return cluster.ErrNoSource
 	}
 	p.begin(source, true)
-	if err := p.h.elapse(ctx, 200*time.Millisecond); err != nil {
+	if err := p.h.elapse(ctx, 200*time.Millisecond+p.checkpointOf(source)); err != nil {
 		return err
 	}
 	return p.rewound(source)
+}
+
+// checkpointOf returns how long a rewind waits for the checkpoint on its source.
+func (p *fakePG) checkpointOf(source cluster.Upstream) time.Duration {
+	p.h.w.mu.Lock()
+	defer p.h.w.mu.Unlock()
+	if from, err := p.origin(source); err == nil {
+		return from.checkpoints
+	}
+	return 0
 }
 
 // rewound finishes a rewind, which may fail.

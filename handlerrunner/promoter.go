@@ -113,8 +113,10 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	var current cluster.View
 	group, all := errgroup.WithContext(ctx)
 	group.Go(func() (err error) {
-		onDelay := func() error { return p.allowRejoins(all, lease, value) }
-		quorum, err = p.waitForStandbys(all, view, want, start, onDelay)
+		// In sync_mode strict this node opens only with standbys, and all of them may have diverged. They
+		// can rewind once the new timeline is published. A rewind takes the checkpoint that it needs.
+		allowRejoins := func() error { return lease.Update(all, value) }
+		quorum, err = p.waitForStandbys(all, view, want, start, allowRejoins)
 		return err
 	})
 	group.Go(func() error {
@@ -255,14 +257,4 @@ func (p *promoter) watchProgress(ctx context.Context, view cluster.View, want cl
 			p.db.replay.restartTimeout()
 		}
 	}
-}
-
-// allowRejoins publishes the new timeline before this node opens to clients, so that other nodes
-// can rewind to it. In sync_mode strict it opens only with standbys, and all of them may have
-// diverged.
-func (p *promoter) allowRejoins(ctx context.Context, lease Lease, value cluster.Leader) error {
-	if err := p.Postgres.Checkpoint(ctx); err != nil { // for pg_rewind; see promote
-		return err
-	}
-	return lease.Update(ctx, value)
 }

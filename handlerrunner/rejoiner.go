@@ -229,7 +229,7 @@ func (r *rejoiner) recordRebuilt(ctx context.Context, source cluster.Leader) err
 	err := r.state.update(func(n *nodeState) {
 		n.Minority, n.MinorityLost, n.Opened, n.Origins, n.Rebuilt = nil, false, nil, nil, true
 		n.Unreplayable = wal.Position{}
-		if !source.Ready { // see promoter.allowRejoins
+		if !source.Ready { // see allowRejoins in promoter.open
 			n.Origins = slices.Clone(source.Origins)
 		}
 	})
