@@ -42,8 +42,8 @@ type Database struct {
 	// Upgraded is set if the server's program was replaced since it started. It cannot load the new
 	// libraries, such as those of PL/pgSQL and of the WAL receiver.
 	Upgraded bool
-	// NoSocket is set if a server runs without understudy's socket. It may be a primary, and only a
-	// restart makes it answer.
+	// NoSocket is set if a server runs without understudy's socket, or without one on the node's
+	// address. It may be a primary, and only a restart makes it answer there.
 	NoSocket bool
 
 	// The remaining fields describe a standby.
@@ -72,7 +72,7 @@ func (db Database) RestartReason() string {
 	case db.Upgraded:
 		return "its PostgreSQL must restart after an upgrade"
 	case db.NoSocket:
-		return "its PostgreSQL must restart with understudy's socket"
+		return "its PostgreSQL must restart to listen on understudy's socket and the node's address"
 	}
 	return ""
 }

@@ -85,6 +85,21 @@ func (m *Monitor) LacksSocket(ctx context.Context) bool {
 	return errors.Is(err, ErrNotRunning) && after == status && pid == m.data.ServerPID()
 }
 
+// MissedAddress reports whether a running server should listen on the node's address, and would
+// after a restart, but does not. At a boot, the server may start before the host has that address.
+// PostgreSQL then only logs a warning.
+func (m *Monitor) MissedAddress(ctx context.Context) (missed bool) {
+	l, err := new(net.ListenConfig).Listen(ctx, "tcp", m.hostPort())
+	if err != nil { // the server listens there, or cannot
+		return false
+	}
+	l.Close()
+	const query = `select $1::text = any(regexp_split_to_array(current_setting('listen_addresses'), '[\s,"]+'))`
+	return m.sessions.row(ctx, query, []any{m.cfg.Address}, &missed) == nil && missed
+}
+
+func (m *Monitor) hostPort() string { return net.JoinHostPort(m.cfg.Address, strconv.Itoa(m.cfg.Port)) }
+
 // unansweredSQL holds for a new WAL receiver that has not received a message: both of its times are
 // still its start time. PostgreSQL calls it "streaming", although the upstream may be about to
 // refuse it. A receiver that lives for a second was accepted, and has nothing to receive.
@@ -175,7 +190,7 @@ func lsnOrZero(text string) wal.LSN {
 // Ping opens and closes a TCP connection to the server's port on the node's address.
 func (m *Monitor) Ping(ctx context.Context) error {
 	var d net.Dialer
-	c, err := d.DialContext(ctx, "tcp", net.JoinHostPort(m.cfg.Address, strconv.Itoa(m.cfg.Port)))
+	c, err := d.DialContext(ctx, "tcp", m.hostPort())
 	if err != nil {
 		return fmt.Errorf("connect to the port of postgresql: %w", err)
 	}

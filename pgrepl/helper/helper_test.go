@@ -330,3 +330,40 @@ func TestServerWithoutOurSocketMustRestart(t *testing.T) {
 		t.Errorf("without a server: %s", got)
 	}
 }
+
+// At a boot, the server may start before the host has the node's address. PostgreSQL only warns and
+// never listens there. Here the bind fails because the port is taken, which has the same effect.
+func TestServerThatMissedItsAddressMustRestart(t *testing.T) {
+	const address, loopback = "127.10.7.11", "127.10.7.12"
+	a := newRig(t, pgtest.NewCA(t), "node-a", address)
+	a.Address = loopback // where Start waits for the server
+	reason := func() string {
+		db, err := a.Observe(t.Context())
+		must(t, err)
+		return db.RestartReason()
+	}
+	listenOn := func(list string) {
+		must(t, os.WriteFile(filepath.Join(filepath.Dir(a.ConfigFile), "conf.d/zz.conf"), []byte("listen_addresses = '"+list+"'\n"), 0o644))
+	}
+	listenOn(loopback + "," + address)
+	taken, err := net.Listen("tcp", net.JoinHostPort(address, strconv.Itoa(a.Port)))
+	must(t, err)
+	defer taken.Close()
+	a.boot(t)
+	if got := reason(); got != "" {
+		t.Errorf("while a restart would not help: %s", got)
+	}
+	must(t, taken.Close())
+	if reason() == "" {
+		t.Errorf("the server need not restart, and its port check says: %v", a.direct.Monitor.Ping(t.Context()))
+	}
+
+	for _, list := range []string{loopback + "," + address, loopback} { // the second is the operator's choice
+		a.Stop(t)
+		listenOn(list)
+		a.Start(t)
+		if got := reason(); got != "" {
+			t.Errorf("after a restart on %s: %s", list, got)
+		}
+	}
+}

@@ -86,7 +86,8 @@ func (s *Server) verbs() map[string]verb {
 			o := pg.Monitor.Observe(ctx)
 			o.Complete, o.PID = cluster.TriOf(pg.Data.Complete()), pg.Data.ServerPID()
 			o.Upgraded = pgrepl.IsUpgraded(o.PID)
-			o.NoSocket = o.State == pgrepl.StateDown && o.PID != 0 && pg.Monitor.LacksSocket(ctx)
+			o.NoSocket = o.State == pgrepl.StateDown && o.PID != 0 && pg.Monitor.LacksSocket(ctx) ||
+				o.State == pgrepl.StateUp && pg.Monitor.MissedAddress(ctx)
 			if o.SystemID == "" { // another database has no role for us, so it never answers
 				o.SystemID = pg.Data.SystemID()
 			}
