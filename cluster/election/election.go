@@ -221,6 +221,9 @@ func chooseFurthest(b Ballot) Outcome {
 		v.reject(a.Node, lossReason(b, best, a))
 	}
 	out := Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead, at %s", best.Node, best.Position), Rejected: v.rejected}
+	if best.Node == b.Target {
+		out.Reason = fmt.Sprintf("%s is the target of the hand-over, at %s", best.Node, best.Position)
+	}
 	if b.hasKeptMinority(best) {
 		out.Minority = b.View.Elected.Minority
 	}
