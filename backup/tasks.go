@@ -204,11 +204,13 @@ func (r *runner) position(ctx context.Context) wal.Position {
 	return r.pg.Monitor.Observe(ctx).Position
 }
 
-// isUnmerged reports whether the active node may lack the last files of a former one.
+// isUnmerged reports whether this node may lack files that only another one has. Those are the last
+// files of a former active node. On the active node, they are also the files of a held removal, and
+// those that an old copy lacks.
 func (r *runner) isUnmerged(ctx context.Context, host *node.Host, active cluster.Node) bool {
 	if active.Name == r.self {
 		report, _ := host.Files()
-		return len(report.Unmerged) > 0
+		return len(report.Unmerged) > 0 || len(report.Held) > 0 || report.OldCopy != ""
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()

@@ -174,3 +174,21 @@ func TestOwnersSettingsDoNotReachPgBackRest(t *testing.T) {
 	n.execute(t, "create role app; alter database postgres set role = app")
 	n.repo.saveDatabase(t)
 }
+
+// A restore would otherwise remove the files that have come back since, and not list them.
+func TestBackupRecordsThatOnlyOtherNodesHaveSomeFiles(t *testing.T) {
+	t.Parallel()
+	r := &runner{self: "a", host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	must(t, os.MkdirAll(r.host.Layout.Run, 0o755))
+	for state, report := range map[string]cluster.FilesReport{
+		"complete":     {},
+		"failover":     {Unmerged: []string{"b"}},
+		"held removal": {Held: []cluster.FilePath{"/data"}},
+		"old copy":     {OldCopy: "the folder /data is an old copy"},
+	} {
+		must(t, statefile.Write(r.host.Layout.Files(), report))
+		if got := r.isUnmerged(t.Context(), r.host, cluster.Node{Name: "a"}); got != (state != "complete") {
+			t.Errorf("%s: got %t", state, got)
+		}
+	}
+}

@@ -200,7 +200,7 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 		fmt.Fprintln(w, "           Files from between two backups may be missing.")
 	}
 	if p.Before.Unmerged || p.After.Unmerged {
-		fmt.Fprintln(w, "           The backups of that time may lack the last files of a former active node.")
+		fmt.Fprintln(w, "           The backups of that time may lack files that only another node had.")
 	}
 	if len(nearest) > 0 && !p.Before.At.Equal(p.At) {
 		fmt.Fprintf(w, "           Nearest consistent point: %s\n", strings.Join(nearest, ", or "))

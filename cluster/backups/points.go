@@ -61,7 +61,8 @@ type FileBackup struct {
 
 	Ignored Ignored `json:"-"` // empty in backups of earlier builds
 
-	// Unmerged is set if the last files of a former active node may not have arrived yet.
+	// Unmerged is set if the backup may lack files that only another node had, such as the last ones
+	// of a former active node.
 	Unmerged bool `json:"-"`
 
 	// Quiet is set if a restore had stopped the application, so that no file vanished meanwhile.
