@@ -40,6 +40,7 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 	known, existed := contentsOf(at, before, after, versions), mayHaveExisted(at, after, versions.Kept)
 	maps.Copy(existed, olderDirs(at, after))
 	chosen, touched := map[cluster.FilePath]cluster.FileVersion{}, lastTouched(at, versions.Kept)
+	certain := map[cluster.FilePath]cluster.FileVersion{}  // the files and links that are not in doubt
 	for _, name := range slices.Sorted(maps.Keys(known)) { // a directory comes before its content
 		all := slices.DeleteFunc(slices.Clone(known[name]), func(c *content) bool { return c.gone && !c.isSeenLater() })
 		if len(all) == 0 {
@@ -51,9 +52,16 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 		if onlyLater && inFolder && versions.Reach && !existed[name] {
 			continue
 		}
-		if !best.Mode.IsDir() && !isCertain(best, all) {
+		switch {
+		case best.Mode.IsDir():
+		case isCertain(best, all):
+			certain[name] = best.FileVersion
+		default:
 			inDoubt = append(inDoubt, name)
 			best = lastWritten(best, known[name], touched[name])
+		}
+		if _, sure := certain[name]; !sure && isBelowFile(name, certain) {
+			continue
 		}
 		if !onlyLater || inFolder && !isBelowFile(name, chosen) {
 			chosen[name] = best.FileVersion

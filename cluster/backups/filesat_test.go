@@ -161,6 +161,7 @@ func TestFilesAt(t *testing.T) {
 
 		"configuration from later":    {nil, files{file("/etc/a", 25, 0)}, nil, "? /etc/a"},
 		"in a directory that changed": {nil, files{file("/d/", 25, 0), file("/d/a", 15, 0)}, nil, "/d@25 /d/a@15"},
+		"moved in, below a file":      {files{a(1, 0)}, files{file("/f/a/", 25, 0), changed(file("/f/a/b", 1, 0), 25)}, files{a(1, 25)}, "/f/a@1 ? /f/a/b"},
 		"later, below a file":         {files{a(1, 0)}, files{file("/f/a/", 25, 0), file("/f/a/b", 25, 0)}, nil, "/f/a@1 ? /f/a"},
 
 		"an empty directory, filled later": {nil, files{changed(file("/f/", 15, 0), 15), file("/f/d/", 25, 0), file("/f/d/a", 25, 0)}, nil, "/f@15 /f/d@25"},
