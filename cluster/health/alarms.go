@@ -211,9 +211,10 @@ func (j *judge) backups() {
 		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Fix the cause, and run 'understudy backup create'.", "%s", report.Problem).
 			addCauses(withoutDetails(report.Problem)...)
 	}
+	// Without the section backup, a monitor reports a problem only if backups are on.
+	lacksSection := func(r cluster.BackupReport) bool { return !r.Configured && r.Problem != "" }
 	for _, n := range j.Nodes {
-		// Without that section, a monitor reports a problem only if backups are on.
-		if own := n.Report.Vitals.Backups; n.Kind == cluster.Manager && n.Name != j.active && !own.Configured && own.Problem != "" {
+		if n.Kind == cluster.Manager && lacksSection(n.Report.Vitals.Backups) && !lacksSection(report) {
 			j.add(Backup, n.Name, Warning, "Copy that section from "+j.active+". Then restart understudy-backup-runner and understudy-monitor on "+n.Name+".",
 				"%s has not read a section backup in its understudy.yaml, so backups would end after a failover to it", n.Name)
 		}

@@ -119,8 +119,14 @@ var alarmCases = []struct {
 	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
 	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},
-	{"warning backup b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Backups = cluster.BackupReport{Problem: "backups are on"} }},
+	{"warning backup b", func(_ *Snapshot, _, b *Node) {
+		b.Report.Vitals.Backups = cluster.BackupReport{Problem: "backups are on"}
+	}},
 	{"", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Backups = cluster.BackupReport{} }}, // not read yet
+	{"warning backup", func(_ *Snapshot, a, b *Node) { // b cannot copy the section from a
+		a.Report.Vitals.Backups = cluster.BackupReport{Problem: "backups are on"}
+		b.Report.Vitals.Backups = a.Report.Vitals.Backups
+	}},
 	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.FilesFailedVerify = true }},
 	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" }},
 	{"critical restore", func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} }},
