@@ -86,17 +86,29 @@ func (m *Monitor) LacksSocket(ctx context.Context) bool {
 }
 
 // MissedAddress reports whether a running server should listen on the node's address, and would
-// after a restart, but does not. At a boot, the server may start before the host has that address.
-// PostgreSQL then only logs a warning.
-func (m *Monitor) MissedAddress(ctx context.Context) (missed bool) {
+// after a restart, but does not. At a boot, the server may start before the host has that address,
+// or before a name for it resolves. PostgreSQL then only logs a warning.
+func (m *Monitor) MissedAddress(ctx context.Context) bool {
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", m.hostPort())
 	if err != nil { // the server listens there, or cannot
 		return false
 	}
 	l.Close()
-	const query = `select $1::text = any(regexp_split_to_array(current_setting('listen_addresses'), '[\s,"]+'))`
-	return m.sessions.row(ctx, query, []any{m.cfg.Address}, &missed) == nil && missed
+	var hosts []string
+	const query = `select regexp_split_to_array(current_setting('listen_addresses'), '[\s,"]+')`
+	if m.sessions.row(ctx, query, nil, &hosts) != nil {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	return slices.ContainsFunc(hosts, func(host string) bool {
+		addresses, _ := net.DefaultResolver.LookupHost(ctx, host) // it returns an IP address as it is
+		return slices.Contains(addresses, m.cfg.Address)
+	})
 }
+
+// lookupTimeout keeps a silent name server from failing an observation, which has a second.
+const lookupTimeout = 500 * time.Millisecond
 
 func (m *Monitor) hostPort() string { return net.JoinHostPort(m.cfg.Address, strconv.Itoa(m.cfg.Port)) }
 

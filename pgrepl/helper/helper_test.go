@@ -331,10 +331,17 @@ func TestServerWithoutOurSocketMustRestart(t *testing.T) {
 	}
 }
 
-// At a boot, the server may start before the host has the node's address. PostgreSQL only warns and
-// never listens there. Here the bind fails because the port is taken, which has the same effect.
+// At a boot, the server may start before the host has the node's address, or before a name for that
+// address resolves. PostgreSQL only warns and never listens there. Here the bind fails because the
+// port is taken, which has the same effect.
 func TestServerThatMissedItsAddressMustRestart(t *testing.T) {
-	const address, loopback = "127.10.7.11", "127.10.7.12"
+	t.Run("address", func(t *testing.T) { testMissedAddress(t, "127.10.7.11", "127.10.7.11") })
+	t.Run("name", func(t *testing.T) { testMissedAddress(t, "127.0.0.1", "localhost") })
+}
+
+// testMissedAddress runs a node on address, which listen_addresses spells as entry.
+func testMissedAddress(t *testing.T, address, entry string) {
+	const loopback = "127.10.7.12"
 	a := newRig(t, pgtest.NewCA(t), "node-a", address)
 	a.Address = loopback // where Start waits for the server
 	reason := func() string {
@@ -345,7 +352,7 @@ func TestServerThatMissedItsAddressMustRestart(t *testing.T) {
 	listenOn := func(list string) {
 		must(t, os.WriteFile(filepath.Join(filepath.Dir(a.ConfigFile), "conf.d/zz.conf"), []byte("listen_addresses = '"+list+"'\n"), 0o644))
 	}
-	listenOn(loopback + "," + address)
+	listenOn(loopback + "," + entry)
 	taken, err := net.Listen("tcp", net.JoinHostPort(address, strconv.Itoa(a.Port)))
 	must(t, err)
 	defer taken.Close()
@@ -358,7 +365,7 @@ func TestServerThatMissedItsAddressMustRestart(t *testing.T) {
 		t.Errorf("the server need not restart, and its port check says: %v", a.direct.Monitor.Ping(t.Context()))
 	}
 
-	for _, list := range []string{loopback + "," + address, loopback} { // the second is the operator's choice
+	for _, list := range []string{loopback + "," + entry, loopback} { // the second is the operator's choice
 		a.Stop(t)
 		listenOn(list)
 		a.Start(t)
