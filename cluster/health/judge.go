@@ -20,9 +20,9 @@ type judge struct {
 // has Causes, it gets the texts of the later ones too. The result is valid until the next call.
 func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
 	const longest = 400 // a node's report may hold any text
-	text := fmt.Sprintf("%.*s", longest, cluster.OneLine(fmt.Sprintf(format, args...)))
+	text := shorten(cluster.OneLine(fmt.Sprintf(format, args...)), longest)
 	if jsonSize(text) > 2*longest {
-		text = fmt.Sprintf("%.*s", longest/3, text) // a character takes up to six bytes
+		text = shorten(text, longest/3) // a character takes up to six bytes
 	}
 	a := &Alarm{Kind: kind, Node: node, Severity: severity, Text: text, Remedy: remedy}
 	if i := slices.IndexFunc(j.alarms, func(b Alarm) bool { return b.Key() == a.Key() }); i >= 0 {
@@ -34,6 +34,16 @@ func (j *judge) add(kind Kind, node string, severity Severity, remedy, format st
 	}
 	j.alarms = append(j.alarms, *a)
 	return &j.alarms[len(j.alarms)-1]
+}
+
+// shorten limits a text to a number of characters. It cuts after a sentence if it can, because the
+// next one may hold a command.
+func shorten(text string, limit int) string {
+	short := fmt.Sprintf("%.*s", limit, text)
+	if end := strings.LastIndex(short, ". "); end > 0 && len(short) < len(text) {
+		return short[:end]
+	}
+	return short
 }
 
 // addCauses adds to Causes, within limits: a node's report may hold any text.
