@@ -349,6 +349,8 @@ func (j *judge) files(n Node) {
 		j.add(Files, n.Name, Warning, "See 'systemctl status understudy-file-sync' there.", "file-sync does not run on %s", n.Name)
 	case files.OldCopy != "" && n.Name == j.active: // the application builds on the old files
 		j.add(Files, n.Name, Critical, remedy, "on %s, %s", n.Name, files.OldCopy)
+	case files.Broken && n.Name == j.active: // the application may lack its files, and no new one is copied
+		j.add(Files, n.Name, Critical, remedy, "%s cannot sync its files: %s", n.Name, files.Problem)
 	case files.Problem != "":
 		j.add(Files, n.Name, Warning, remedy, "%s cannot sync its files: %s", n.Name, files.Problem)
 	case files.OldCopy != "":

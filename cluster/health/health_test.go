@@ -77,6 +77,8 @@ var alarmCases = []struct {
 	}},
 	{"critical files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.OldCopy = "/data is an old copy" }},
 	{"warning files b", func(_ *Snapshot, _, b *Node) { b.Report.Files.OldCopy = "/data is an old copy" }},
+	{"critical files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Problem, a.Report.Files.Broken = "no marker", true }},
+	{"warning files b", func(_ *Snapshot, _, b *Node) { b.Report.Files.Problem, b.Report.Files.Broken = "no marker", true }},
 	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" }},
 	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Failing["files"] = "its marker is missing" }},
 	{"", func(_ *Snapshot, _, b *Node) { // a bulk upload
