@@ -108,8 +108,8 @@ func (p *puller) round() (worked bool, err error) {
 	return worked, nil
 }
 
-// nextBatch takes jobs from the start of todo. New data waits for the next batch if a directory above
-// it gets another mode or owner, because that directory may be all that protects the temporary file.
+// nextBatch takes jobs from the start of todo. New data waits for the next batch if a directory
+// above it gets another mode or owner. That directory may be all that protects the temporary file.
 func (p *puller) nextBatch(todo []string, earlier map[string]retry) (jobs []*job, rest []string) {
 	var bytes int64
 	taken := map[string]bool{}  // several files may ask for the same directory

@@ -22,8 +22,8 @@ const collationsSQL = `with used as materialized (
 	select format('%s of database %I has version %s here, not %s', name, current_database(), actual, left(recorded, 40))
 	from used where recorded <> actual order by 1`
 
-// maxMismatches is how many collations CheckCollations names. Its text is part of the node's report,
-// which other nodes read only up to 1 MiB.
+// maxMismatches is how many collations CheckCollations names. Its text is part of the node's
+// report, which other nodes read only up to 1 MiB.
 const maxMismatches = 5
 
 // CheckCollations describes the collations whose sort order on this host may differ from the

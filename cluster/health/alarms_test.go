@@ -1,0 +1,142 @@
+package health
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// alarmCases spoil a healthy cluster, and name the alarms that follow.
+var alarmCases = []struct {
+	want  string
+	spoil func(s *Snapshot, a, b *Node)
+}{
+	{"", func(*Snapshot, *Node, *Node) {}},
+	{"critical no-active", func(s *Snapshot, _, b *Node) { s.View.Leader.Held, b.Report.Streaming = false, false }},
+	{"critical outdated b", func(_ *Snapshot, _, b *Node) { b.Report.ConsulOutdated = true }},
+	{"critical cut-off", func(s *Snapshot, _, _ *Node) { s.CutOff, s.NoConsul = "alone", "no leader" }},
+	{"critical no-consul", func(s *Snapshot, _, _ *Node) { s.NoConsul = "no leader" }},
+	{"critical unprotected", func(s *Snapshot, _, _ *Node) { s.View.Sync.K = 0 }},
+	{"critical unprotected, warning offline b", func(s *Snapshot, _, b *Node) {
+		s.View.Info.Options, b.Online, b.Report = cluster.Options{"sync_mode": "strict"}, false, cluster.Report{}
+	}},
+	{"critical unprotected", func(s *Snapshot, a, _ *Node) { // the sync key keeps the lower k
+		s.View.Info.Options, a.Report.Quorum = cluster.Options{"sync_mode": "strict"}, cluster.Quorum{Members: []string{"b", "c"}, K: 2}
+	}},
+	{"", func(s *Snapshot, a, _ *Node) {
+		s.View.Info.Options, a.Report.Quorum = cluster.Options{"sync_mode": "strict"}, cluster.Quorum{Members: []string{"b", "c"}, K: 1}
+	}},
+	{"warning replication b", func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 }},
+	{"warning replication b", func(_ *Snapshot, _, b *Node) { b.Report.Streaming = false }},
+	{"critical application a", func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" }},
+	{"warning application a", func(_ *Snapshot, a, b *Node) {
+		a.Report.Checks, b.Report.Checks = cluster.AppChecks{{Status: cluster.AppFailing, Output: "503", Alarm: true}}, cluster.AppChecks{{Alarm: true}}
+	}},
+	{"warning application b", func(_ *Snapshot, a, b *Node) {
+		units := []cluster.Unit{{Name: "worker", Leader: true, Running: cluster.Yes}}
+		a.Report.Services, b.Report.Services = units, units
+	}},
+	{"critical address a", func(_ *Snapshot, a, b *Node) {
+		a.Report.Address.Address, b.Report.Address.Address = "10.0.0.50/24", "10.0.0.50/24"
+	}},
+	{"warning address b", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Address = cluster.AddressReport{Address: "10.0.0.50/24", Held: true}
+	}},
+	{"warning daemon w", func(s *Snapshot, _, _ *Node) { s.Nodes[2].Report.Vitals.HasConsul = false }},
+	{"warning files b", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
+	}},
+	{"critical files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.OldCopy = "/data is an old copy" }},
+	{"warning files b", func(_ *Snapshot, _, b *Node) { b.Report.Files.OldCopy = "/data is an old copy" }},
+	{"critical files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Problem, a.Report.Files.Broken = "no marker", true }},
+	{"warning files b", func(_ *Snapshot, _, b *Node) { b.Report.Files.Problem, b.Report.Files.Broken = "no marker", true }},
+	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Unlinked = "log is open" }},
+	{"warning files a", func(_ *Snapshot, a, _ *Node) { a.Failing["files"] = "its marker is missing" }},
+	{"", func(_ *Snapshot, _, b *Node) { // a bulk upload
+		b.Report.Files.Complete, b.Report.Files.Lacks = cluster.No, cluster.FilesLag{Changes: 1, AgeMs: 9000}
+		b.Failing["files"] = "lacks 1 change"
+	}},
+	{"", func(_ *Snapshot, _, b *Node) { b.Failing["files"] = "lacks 1 change" }}, // it has just caught up
+	{"warning files b", func(_ *Snapshot, _, b *Node) {
+		b.Report.Files.Complete, b.Report.Files.Lacks = cluster.No, cluster.FilesLag{Changes: 1, AgeMs: 9000}
+		b.Failing["files"] = "its marker is missing"
+	}},
+	{"warning files-decision", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} }},
+	{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.CollationsDiffer, b.Report.Warning = true, "no locale" }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ConfigProblem = "is invalid" }},
+	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} }},
+	{"critical disk a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true }},
+	{"critical disk b", func(_ *Snapshot, _, b *Node) {
+		b.Failing["storage"], b.Report.Vitals.Disks = "is full", []cluster.Disk{{Size: 20 << 30}}
+	}},
+	{"critical disk a, warning disk b", func(_ *Snapshot, a, b *Node) {
+		disks := []cluster.Disk{{Path: "/database", Free: 1 << 30, Size: 20 << 30}, {Path: "/folder", Free: 1 << 20, Size: 20 << 30}}
+		a.Report.Vitals.Disks, b.Report.Vitals.Disks = disks, disks
+	}},
+	{"warning disk a", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Vitals.Disks = []cluster.Disk{{Free: 50 << 20, Size: 60 << 20}}
+	}},
+	{"warning disk a", func(_ *Snapshot, a, b *Node) {
+		a.Report.Vitals.Disks = []cluster.Disk{{Free: 19 << 30, Size: 20 << 30, FreeInodes: 90_000, Inodes: 1_000_000}}
+		b.Report.Vitals.Disks = []cluster.Disk{{Free: 19 << 30, Size: 20 << 30, FreeInodes: 2_000_000, Inodes: 100_000_000}}
+	}},
+	{"critical disk a, warning disk b", func(_ *Snapshot, a, b *Node) {
+		disks := []cluster.Disk{{Free: 19 << 30, Size: 20 << 30, Inodes: 1_000_000}}
+		a.Report.Vitals.Disks, b.Report.Vitals.Disks = disks, disks
+	}},
+	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.CertExpires = now.Add(29 * day) }},
+	{"critical certificate", func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now }},
+	{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},
+	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
+	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},
+	{"warning backup b", func(_ *Snapshot, _, b *Node) {
+		b.Report.Vitals.Backups = cluster.BackupReport{Problem: "backups are on"}
+	}},
+	{"", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Backups = cluster.BackupReport{} }}, // not read yet
+	{"warning backup", func(_ *Snapshot, a, b *Node) { // b cannot copy the section from a
+		a.Report.Vitals.Backups = cluster.BackupReport{Problem: "backups are on"}
+		b.Report.Vitals.Backups = a.Report.Vitals.Backups
+	}},
+	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.FilesFailedVerify = true }},
+	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" }},
+	{"critical restore", func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} }},
+	{"warning job-failed", func(_ *Snapshot, a, _ *Node) {
+		a.Report.Vitals.Jobs = cluster.JobsReport{At: now, Jobs: []cluster.JobSummary{{Name: "mail", LastFailure: now.Add(-time.Hour)}}}
+	}},
+	{"warning jobs a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Problem = "no runner answers" }},
+	{"warning jobs b", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Declared = "only on a" }},
+	{"warning channel", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" }},
+	{"warning paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false }},
+	{"warning maintenance", func(s *Snapshot, a, b *Node) {
+		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
+		s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}
+	}},
+}
+
+func TestAlarms(t *testing.T) {
+	seen := map[Kind]bool{}
+	for _, tc := range alarmCases {
+		s := healthy()
+		tc.spoil(&s, &s.Nodes[0], &s.Nodes[1])
+		var got []string
+		for _, a := range Alarms(s) {
+			got, seen[a.Kind] = append(got, strings.TrimSpace(string(a.Severity)+" "+string(a.Kind)+" "+a.Node)), true
+			if a.Text == "" || strings.HasSuffix(a.Text, ":") || a.Remedy == "" {
+				t.Errorf("%+v does not say what is wrong and what to do", a)
+			}
+		}
+		if strings.Join(got, ", ") != tc.want {
+			t.Errorf("got %q, want %q", got, tc.want)
+		}
+	}
+	for _, rule := range Kinds() {
+		if !seen[rule.Kind] {
+			t.Errorf("no case raises %s", rule.Kind)
+		}
+	}
+}
