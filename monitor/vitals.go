@@ -28,8 +28,8 @@ type vitals struct {
 	host *node.Host
 	last cluster.Vitals
 
-	measuring <-chan []cluster.Disk                // nil unless a measurement is under way
-	backups   atomic.Pointer[cluster.BackupReport] // set by watchBackups
+	probes  []*diskProbe
+	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
 }
 
 // publish writes the vitals when they are due, or when the monitor's own state has changed.
@@ -97,44 +97,83 @@ func (v *vitals) jobs() cluster.JobsReport {
 	return report
 }
 
-// disks returns the last measurement while a disk hangs, so that the monitor still sends alerts.
-func (v *vitals) disks() []cluster.Disk {
-	if v.measuring == nil {
-		result := make(chan []cluster.Disk, 1)
-		go func() { result <- v.measureDisks() }()
-		v.measuring = result
+// disks returns each file system that the node needs, once. One that hangs keeps its last
+// measurement, so that the monitor still measures the others and sends alerts.
+func (v *vitals) disks() (disks []cluster.Disk) {
+	if v.probes == nil {
+		for _, path := range v.diskPaths() {
+			v.probes = append(v.probes, &diskProbe{path: path})
+		}
 	}
-	select {
-	case disks := <-v.measuring:
-		v.measuring = nil
-		return disks
-	case <-time.After(time.Second):
-		return v.last.Disks
+	var running []<-chan struct{}
+	for _, p := range v.probes {
+		running = append(running, p.start())
 	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	var seen []uint64
+	for i, p := range v.probes {
+		select {
+		case <-running[i]:
+		case <-ctx.Done():
+		}
+		if m := p.last.Load(); m != nil && !slices.Contains(seen, m.device) {
+			d := m.Disk
+			d.Path = string(v.host.Layout.FilePath(d.Path))
+			seen, disks = append(seen, m.device), append(disks, d)
+		}
+	}
+	return disks
 }
 
-// measureDisks returns each file system that the node needs, once.
-func (v *vitals) measureDisks() (disks []cluster.Disk) {
-	var paths []string
+func (v *vitals) diskPaths() (paths []string) {
 	if v.host.Record.Node.Kind.HasDatabase() {
 		paths = append(paths, v.host.Config.Postgres.DataDir)
 	}
 	for _, f := range v.host.Config.Files {
 		paths = append(paths, f.Path)
 	}
-	var seen []uint64
-	for _, path := range append(paths, v.host.Layout.State, filepath.Join(v.host.Layout.FileSync(), "versions")) {
-		path = nearestReachable(path)
-		var file unix.Stat_t
-		var fs unix.Statfs_t
-		if unix.Stat(path, &file) != nil || slices.Contains(seen, file.Dev) || unix.Statfs(path, &fs) != nil || fs.Blocks == 0 {
-			continue
+	return append(paths, v.host.Layout.State, filepath.Join(v.host.Layout.FileSync(), "versions"))
+}
+
+// diskProbe measures the file system of a path.
+type diskProbe struct {
+	path string
+	done chan struct{}                // closed when the latest measurement has ended
+	last atomic.Pointer[measuredDisk] // nil if that has failed
+}
+
+type measuredDisk struct {
+	cluster.Disk
+	device uint64
+}
+
+// start begins a measurement unless one is under way. The channel is closed when it has ended.
+func (p *diskProbe) start() <-chan struct{} {
+	if p.done != nil {
+		select {
+		case <-p.done:
+		default:
+			return p.done
 		}
-		seen = append(seen, file.Dev)
-		disks = append(disks, cluster.Disk{Path: string(v.host.Layout.FilePath(path)), Free: int64(fs.Bavail) * fs.Bsize, Size: int64(fs.Blocks) * fs.Bsize,
-			FreeInodes: fs.Ffree, Inodes: fs.Files})
 	}
-	return disks
+	done := make(chan struct{})
+	p.done = done
+	go func() {
+		defer close(done)
+		p.last.Store(measureDisk(nearestReachable(p.path)))
+	}()
+	return done
+}
+
+func measureDisk(path string) *measuredDisk {
+	var file unix.Stat_t
+	var fs unix.Statfs_t
+	if unix.Stat(path, &file) != nil || unix.Statfs(path, &fs) != nil || fs.Blocks == 0 {
+		return nil
+	}
+	return &measuredDisk{device: file.Dev, Disk: cluster.Disk{Path: path,
+		Free: int64(fs.Bavail) * fs.Bsize, Size: int64(fs.Blocks) * fs.Bsize, FreeInodes: fs.Ffree, Inodes: fs.Files}}
 }
 
 // nearestReachable returns path, or the directory above it that this user may not enter.

@@ -82,7 +82,7 @@ func TestTheDiskOfTheVersionsIsMeasured(t *testing.T) {
 	if err := os.Symlink(otherDisk, filepath.Join(dir, "versions")); err != nil { // a mount needs root
 		t.Fatal(err)
 	}
-	if disks := v.measureDisks(); len(disks) != 2 || disks[1].Path != "/var/lib/understudy/file-sync/versions" {
+	if disks := v.disks(); len(disks) != 2 || disks[1].Path != "/var/lib/understudy/file-sync/versions" {
 		t.Errorf("the disks are %+v", disks)
 	}
 }
@@ -95,7 +95,7 @@ func TestAHungDiskDoesNotStopTheMonitor(t *testing.T) {
 	}
 	v, folder := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}, t.TempDir()
 	v.host.Config.Files = []config.Folder{{Path: folder}}
-	v.last.Disks = v.measureDisks()
+	v.disks()
 	fuse, err := unix.Open("/dev/fuse", unix.O_RDWR|unix.O_CLOEXEC, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -104,12 +104,17 @@ func TestAHungDiskDoesNotStopTheMonitor(t *testing.T) {
 	if err := unix.Mount("hung", folder, "fuse", 0, fmt.Sprintf("fd=%d,rootmode=40000,user_id=0,group_id=0", fuse)); err != nil {
 		t.Fatal(err)
 	}
+	state := v.host.Layout.State // it appears on a disk of its own, and must be measured
+	if err := errors.Join(os.MkdirAll(state, 0o700), unix.Mount("state", state, "tmpfs", 0, "size=1m")); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = unix.Unmount(state, unix.MNT_DETACH) }()
 	result := make(chan []cluster.Disk, 1)
 	go func() { result <- v.disks() }()
 	select {
 	case disks := <-result:
-		if len(disks) != 1 {
-			t.Errorf("got %+v, want the last measurement", disks)
+		if len(disks) != 2 || disks[1].Size != 1<<20 {
+			t.Errorf("got %+v, want the last measurement of the hung disk, and a new one of the other", disks)
 		}
 	case <-time.After(30 * time.Second):
 		t.Error("the monitor hangs with the disk")
