@@ -124,8 +124,12 @@ func exactArgs(c *urfave.Context, names ...string) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(args) != len(names) {
-		return nil, usagef("%d arguments given, %d wanted: %s %s", len(args), len(names), c.Command.HelpName, strings.Join(names, " "))
+	usage := strings.Join(append([]string{c.Command.HelpName}, names...), " ")
+	if len(args) < len(names) {
+		return nil, usagef("%s is missing: %s", names[len(args)], usage)
+	}
+	if len(args) > len(names) {
+		return nil, usagef("unexpected argument %q after '%s'; put a value that has spaces in quotes", args[len(names)], usage)
 	}
 	return args, nil
 }

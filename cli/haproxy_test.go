@@ -17,7 +17,7 @@ func TestHAProxyConfigRefuses(t *testing.T) {
 		"--plain --tls":                  "--plain cannot be combined with --tls",
 		"--plain --majority-only":        "--plain cannot be combined with --majority-only",
 		"--plain --read-only-port 5433":  "--plain cannot be combined with --read-only-port",
-		"alpha":                          "1 arguments given, 0 wanted",
+		"alpha":                          `unexpected argument "alpha"`,
 		"--postgres-port 5432 --ports 1": "see 'understudy haproxy-config --help'",
 	} {
 		err := App().RunContext(t.Context(), append([]string{"understudy", "--root", t.TempDir(), "haproxy-config"}, strings.Fields(line)...))

@@ -128,7 +128,7 @@ func startRefusesInput(t *testing.T, g *testCluster, n dev.NodeInfo) {
 		"an unknown option":   {[]string{"--cluster-host-ip", n.Address, "--options", "sync_mod=strict"}, []string{`unknown option "sync_mod"`}},
 		"a bad value":         {[]string{"--cluster-host-ip", n.Address, "--options", "sync_mode=always"}, []string{"sync_mode", `"always"`, "strict, available or async"}},
 		"an unknown flag":     {[]string{"--cluster-ip", n.Address}, []string{"cluster-ip"}},
-		"an argument":         {[]string{"--cluster-host-ip", n.Address, "now"}, []string{"1 arguments given, 0 wanted"}},
+		"an argument":         {[]string{"--cluster-host-ip", n.Address, "now"}, []string{`unexpected argument "now"`}},
 		"a late unknown flag": {[]string{"now", "--fast"}, []string{"--fast"}},
 	} {
 		t.Run(name, func(t *testing.T) {

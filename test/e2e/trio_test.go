@@ -110,7 +110,7 @@ func commandOutput(t *testing.T, g *testCluster) {
 		t.Errorf("nodes get: got %+v, want the standby node2", one)
 	}
 	expect(t, g.cluster(t, "node1", "nodes", "get", "node9"), 1, "node9 is not a member", "nodes list")
-	expect(t, g.cluster(t, "node1", "nodes", "get"), 2, "0 arguments given, 1 wanted")
+	expect(t, g.cluster(t, "node1", "nodes", "get"), 2, " is missing: understudy cluster nodes get")
 	expect(t, g.cluster(t, "node1", "nodes", "lst"), 2, `no command "lst"`)
 	expect(t, g.cluster(t, "node1", "status"), 0, "active    node1, epoch 1", "every acknowledged commit is on node1 and on 1 of [node2 node3]")
 	events := clusterJSON[[]struct{ Kind, Node, Message string }](t, g, "node2", "events")
@@ -315,7 +315,7 @@ func setActiveRefuses(t *testing.T, g *testCluster) {
 	}
 	expect(t, g.cluster(t, standby, "set-active", s.Active), 0, s.Active+" is the active node already")
 	expect(t, g.cluster(t, standby, "set-active", "node9"), 1, "node9 is not a member of the cluster")
-	expect(t, g.cluster(t, standby, "set-active"), 2, "0 arguments given, 1 wanted")
+	expect(t, g.cluster(t, standby, "set-active"), 2, " is missing: understudy cluster set-active")
 	expect(t, g.cluster(t, standby, "set-active", standby, "--timeout", "soon"), 2, "--timeout")
 	expect(t, g.cluster(t, standby, "nodes", "update", standby, "--options", "no_failover=true"), 0)
 	expect(t, g.cluster(t, standby, "set-active", standby), 1, standby+" has no_failover set", "no_failover=false")
