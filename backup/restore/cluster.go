@@ -135,12 +135,14 @@ func (h *Host) backUp(ctx context.Context, t backups.Task) error {
 
 // backUpPresent saves what an undo of this restore needs, if the cluster can.
 func (j *job) backUpPresent(ctx context.Context) error {
-	err := errors.Join(j.runTask(ctx, backups.Files, backUpTimeout), j.runTask(ctx, backups.WAL, backUpTimeout))
-	if err == nil {
-		j.UndoAt, err = j.lastFilesBackup(ctx)
+	errs := []error{j.runTask(ctx, backups.Files, backUpTimeout), j.runTask(ctx, backups.WAL, backUpTimeout)}
+	if errors.Join(errs...) == nil {
+		j.UndoAt, errs[0] = j.lastFilesBackup(ctx)
 	}
-	if err != nil && ctx.Err() == nil {
-		j.Show.Note("warning: " + cluster.OneLine(err.Error()))
+	if errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil }); len(errs) > 0 && ctx.Err() == nil {
+		for _, err := range errs {
+			j.Show.Note("warning: " + cluster.OneLine(err.Error()))
+		}
 		j.Show.Note("warning: the backups may lack the present state, so another restore cannot undo this one. " +
 			"Keep " + j.kept().Database + " and " + j.kept().Files)
 		j.Show.Note("warning: if another node was active last, the latest commits may end up only in its " +

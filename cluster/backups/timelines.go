@@ -54,7 +54,8 @@ func CheckArchiveEnd(end, flushed wal.LSN) error {
 func CheckTimelineIsNew(own wal.Timeline, archived map[wal.Timeline]Span) error {
 	for _, tl := range slices.Sorted(maps.Keys(archived)) {
 		if tl >= own {
-			return fmt.Errorf("this cluster is on timeline %d, but the repository already has WAL of timeline %d. %s", own, tl, otherHistoryRemedy)
+			return fmt.Errorf("the repository already has WAL of timeline %d, which this cluster's WAL of timeline %d would not continue. %s",
+				tl, own, otherHistoryRemedy)
 		}
 	}
 	return nil
