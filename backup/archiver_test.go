@@ -29,9 +29,9 @@ type activeNode struct {
 	task task
 }
 
-func newActiveNode(t *testing.T, address string) *activeNode {
+func newActiveNode(t *testing.T, address string, opts ...pgtest.Option) *activeNode {
 	t.Helper()
-	db := pgtest.New(t, address)
+	db := pgtest.New(t, address, opts...)
 	for file, text := range map[string]string{
 		filepath.Join(db.DataDir, "standby.signal"):               "",
 		filepath.Join(db.DataDir, "postgresql.auto.conf"):         "track_commit_timestamp = on\n",

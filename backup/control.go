@@ -50,7 +50,7 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 		return err
 	}
 	return registry.Retry(ctx, func() error {
-		_, err := reg.Backups.Update(ctx, func(s *backups.State) { s.Since, s.Archive = time.Now(), backups.Archive{} })
+		_, err := reg.Backups.Update(ctx, func(s *backups.State) { s.Since, s.Archive, s.TakenOverBy = time.Now(), backups.Archive{}, "" })
 		return err
 	})
 }

@@ -323,8 +323,8 @@ func (r *runner) open(ctx context.Context) (*Repository, Contents, error) {
 	contents, err := repo.List(ctx)
 	seen := r.seen.Load()
 	if owner, at := contents.owner(); err == nil && owner != r.host.Record.Info.ID && at.After(seen.state.Since) {
-		err = fmt.Errorf("cluster %s has taken over the repository, so this cluster's backups are off", owner)
-		if _, failed := r.reg.Backups.Update(ctx, func(s *backups.State) { s.Since = time.Time{} }); failed == nil {
+		err = errors.New(backups.DescribeTakeOver(owner))
+		if _, failed := r.reg.Backups.Update(ctx, func(s *backups.State) { s.Since, s.TakenOverBy = time.Time{}, owner }); failed == nil {
 			r.journal(cluster.EventBackup, seen.view.Elected.Epoch, err.Error(), nil)
 		}
 	}

@@ -146,7 +146,14 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 	if _, _, err := repo.Database.Branch(ctx, info, b.Stop.Timeline); err != nil {
 		return "", fmt.Errorf("no restore can use backup %s: %w; check the repository, and run 'understudy backup create'", b.ID, err)
 	}
-	return fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), repo.Database.Expire(ctx)
+	result, damagedOn := fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), ""
+	if b.DamagedPages {
+		result, damagedOn = result+"; it has DAMAGED pages, see docs/guides/backups.md", r.self
+	}
+	if _, err := r.reg.Backups.Update(ctx, func(s *backups.State) { s.DamagedOn = damagedOn }); err != nil || b.DamagedPages {
+		return result, err // older backups may have the only good copies of those pages
+	}
+	return result, repo.Database.Expire(ctx)
 }
 
 // filesTimeout is how long a node waits for the files that it lacks.

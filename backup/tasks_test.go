@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -16,6 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // The operator may ask for a backup because the last full one is damaged.
@@ -74,6 +76,46 @@ func TestOldBackupsExpireOnlyWhenTheNewOneIsUsable(t *testing.T) {
 	must(t, err)
 	if all := n.repo.mustList(t).Database.Backups; len(all) != 2 || all[0].ID == usable {
 		t.Errorf("the backups are %+v, want two later ones than %s", all, usable)
+	}
+}
+
+// pgBackRest only warns of a damaged page. The last backup with a good copy of it would expire.
+func TestDamagedPagesAreReportedAndKeepOldBackups(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.31", pgtest.DataChecksums), t.Context()
+	go n.answerWAL(ctx)
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	n.execute(t, "create table orders as select generate_series(1, 1000) id")
+	n.execute(t, "alter function pg_catalog.clock_timestamp rename to real_time")
+	n.execute(t, "create function pg_catalog.clock_timestamp() returns timestamptz return real_time() - interval '20 days'")
+	n.repo.saveDatabase(t)
+	good := n.repo.mustList(t).Database.Backups[0].ID
+
+	var table string
+	must(t, n.conn.QueryRow(ctx, "select pg_relation_filepath('orders')").Scan(&table))
+	file, err := os.OpenFile(filepath.Join(n.db.DataDir, table), os.O_WRONLY, 0)
+	must(t, err)
+	_, err = file.WriteAt([]byte("damage"), 8000)
+	must(t, errors.Join(err, file.Close()))
+	n.repo.saveDatabase(t) // this one alone would cover keep_days
+	n.execute(t, "create or replace function pg_catalog.clock_timestamp() returns timestamptz return real_time()")
+
+	backUp := func(requests int) (damagedOn, oldest string) {
+		n.task.claim = backups.Run{Requests: requests}
+		_, err := n.backUpDatabase(ctx, n.repo, n.repo.mustList(t), n.task)
+		must(t, err)
+		state, err := n.reg.Backups.Get(ctx)
+		must(t, err)
+		return state.Report(true, time.Now()).DamagedOn, n.repo.mustList(t).Database.Backups[0].ID
+	}
+	for _, kind := range []string{"full", "changes"} {
+		if damagedOn, oldest := backUp(0); damagedOn != "a" || oldest != good {
+			t.Fatalf("%s: damage is reported on %q; the oldest backup is %s, want %s", kind, damagedOn, oldest, good)
+		}
+	}
+	n.execute(t, "drop table orders")
+	if damagedOn, oldest := backUp(1); damagedOn != "" || oldest == good {
+		t.Errorf("after the repair, damage is reported on %q, and the oldest backup is %s", damagedOn, oldest)
 	}
 }
 

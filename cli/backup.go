@@ -110,6 +110,9 @@ func listBackups(c *urfave.Context) error {
 		var lines [][]string
 		for _, b := range bases {
 			kind := map[bool]string{true: "database, full", false: "database, changes"}[b.Full]
+			if b.DamagedPages {
+				kind += ", damaged pages"
+			}
 			lines = append(lines, []string{clock(b.Ended), b.ID, kind, b.Node, cluster.FormatBytes(b.Size), cluster.FormatBytes(b.Stored)})
 		}
 		for i, b := range files {

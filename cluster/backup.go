@@ -51,5 +51,7 @@ type BackupReport struct {
 	Problem      string               `json:"problem,omitempty"`
 	DrillProblem string               `json:"drill_problem,omitempty"`
 
-	FilesFailedVerify bool `json:"files_failed_verify,omitempty"` // see backups.State
+	// See backups.State.
+	FilesFailedVerify bool   `json:"files_failed_verify,omitempty"`
+	DamagedOn         string `json:"damaged_on,omitempty"`
 }

@@ -50,6 +50,7 @@ type stanzaInfo struct {
 type backupInfo struct {
 	Label      string                        `json:"label"`
 	Type       string                        `json:"type"`
+	Error      bool                          `json:"error"` // a page has a wrong checksum
 	Annotation struct{ Node string }         `json:"annotation"`
 	Database   struct{ ID int }              `json:"database"`
 	Timestamp  struct{ Start, Stop int64 }   `json:"timestamp"`
@@ -97,7 +98,7 @@ func (r *Repository) Info(ctx context.Context) (info Info, err error) {
 			info.Backups = append(info.Backups, backups.BaseBackup{
 				ID: b.Label, Full: b.Type == "full", Node: b.Annotation.Node, Size: b.Info.Size, Stored: b.Info.Repository.Delta,
 				Began: time.Unix(b.Timestamp.Start, 0), Ended: time.Unix(b.Timestamp.Stop+1, 0), // pgBackRest rounds down
-				Start: b.LSN.Start, Stop: wal.Position{Timeline: last.Timeline, LSN: b.LSN.Stop},
+				Start: b.LSN.Start, Stop: wal.Position{Timeline: last.Timeline, LSN: b.LSN.Stop}, DamagedPages: b.Error,
 			})
 		}
 	}

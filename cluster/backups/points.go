@@ -23,6 +23,9 @@ type BaseBackup struct {
 	Stored int64        `json:"stored"` // bytes that it added to the repository
 	Node   string       `json:"node"`
 
+	// DamagedPages is true if the database on Node had pages with a wrong checksum.
+	DamagedPages bool `json:"damaged_pages,omitempty"`
+
 	// LacksWAL is set by MarkLackingWAL if no recovery can use the backup.
 	LacksWAL bool `json:"-"`
 }

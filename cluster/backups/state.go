@@ -62,12 +62,23 @@ type State struct {
 	// FilesFailedVerify is true from a failed verification of the files until one passes. A new
 	// backup does not end it, because restic reuses damaged data.
 	FilesFailedVerify bool `json:"files_failed_verify,omitempty"`
+
+	// TakenOverBy is the cluster whose take-over of the repository has turned the backups off.
+	TakenOverBy string `json:"taken_over_by,omitempty"`
+
+	// DamagedOn is the node that took the newest backup of the database, if that has damaged pages.
+	DamagedOn string `json:"damaged_on,omitempty"`
 }
 
 // DamagedFilesRemedy says how to get good backups of files again.
 const DamagedFilesRemedy = "New backups of files reuse damaged data. If 'understudy backup verify' fails again, keep this repository, " +
 	"and name an empty one on every manager. Restart understudy-backup-runner there, " +
 	"and run 'understudy backup create --take-over' and 'understudy backup verify'"
+
+// DescribeTakeOver says why the backups are off.
+func DescribeTakeOver(clusterID string) string {
+	return fmt.Sprintf("cluster %s has taken over the repository, so this cluster's backups are off", clusterID)
+}
 
 // Run is the latest run of a task.
 type Run struct {
@@ -314,13 +325,16 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 	switch {
 	case configured && s.Since.IsZero():
 		r.Problem = "backups are configured, but not turned on"
+		if s.TakenOverBy != "" {
+			r.Problem = DescribeTakeOver(s.TakenOverBy)
+		}
 	case !configured && !s.Since.IsZero():
 		r.Problem = "backups are on, but the active node has not read a section backup in its understudy.yaml"
 	}
 	if !configured || s.Since.IsZero() {
 		return r
 	}
-	r.FilesFailedVerify = s.FilesFailedVerify
+	r.FilesFailedVerify, r.DamagedOn = s.FilesFailedVerify, s.DamagedOn
 	var problems []string
 	for _, name := range slices.Sorted(maps.Keys(s.Nodes)) {
 		if n := s.Nodes[name]; n.IsAlive(now) && n.Foreign > 0 {

@@ -219,6 +219,10 @@ func (j *judge) backups() {
 				"%s has not read a section backup in its understudy.yaml, so backups would end after a failover to it", n.Name)
 		}
 	}
+	if report.DamagedOn != "" {
+		j.add(BackupDrill, "", Critical, `See "If the database has damaged pages" in docs/guides/backups.md.`,
+			"the last backup has found damaged pages in the database on %s", report.DamagedOn).addCauses("pages")
+	}
 	if report.FilesFailedVerify { // it can last for days, and must not hide that backups fail or recover
 		j.add(BackupDrill, "", Warning, backups.DamagedFilesRemedy+".", "the backups of files have failed their last verification").addCauses("verification")
 	}

@@ -102,6 +102,7 @@ var alarmCases = []struct {
 		a.Report.Vitals.Backups = cluster.BackupReport{Problem: "backups are on"}
 		b.Report.Vitals.Backups = a.Report.Vitals.Backups
 	}},
+	{"critical backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DamagedOn = "b" }},
 	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.FilesFailedVerify = true }},
 	{"warning backup-drill", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.DrillProblem = "it has failed" }},
 	{"critical restore", func(s *Snapshot, _, _ *Node) { s.View.Info.Restore = &cluster.Restore{Node: "a"} }},

@@ -86,7 +86,7 @@ func Kinds() []Rule {
 		{Clock, 10 * time.Second, "the clocks agree"},
 		{Daemon, 30 * time.Second, "Consul, consul-watcher, check-runner and the monitor run on every node"},
 		{Backup, 15 * time.Second, "the backups, if any, are recent"},
-		{BackupDrill, 0, "no restore drill or verification of files has failed"},
+		{BackupDrill, 0, "the newest backup has no damaged page, and no restore drill or verification of files has failed"},
 		{Restoring, 15 * time.Minute, "no restore is unfinished"},
 		{JobFailed, 0, "no job has just failed"},
 		{JobsStuck, 30 * time.Second, "the jobs, if any, can run"},

@@ -57,11 +57,17 @@ type Instance struct {
 // Option configures New.
 type Option func(*Instance, *options)
 
-type options struct{ fresh bool }
+type options struct {
+	fresh  bool
+	initdb []string // more flags
+}
 
 // Fresh gives the instance its own system identifier. By default, instances are copies of one
 // template and share its identifier.
 func Fresh(_ *Instance, o *options) { o.fresh = true }
+
+// DataChecksums is Fresh, and turns on the checksums of pages.
+func DataChecksums(_ *Instance, o *options) { o.fresh, o.initdb = true, []string{"--data-checksums"} }
 
 // User returns the system user that PostgreSQL runs as in tests.
 func User(t testing.TB) string {
@@ -133,7 +139,7 @@ func New(t testing.TB, address string, opts ...Option) *Instance {
 		i.Own(t, dir)
 	}
 	if o.fresh {
-		i.initdb(t, i.DataDir)
+		i.initdb(t, i.DataDir, o.initdb...)
 	} else {
 		i.copyTemplate(t)
 	}
@@ -161,10 +167,10 @@ func (i *Instance) write(t testing.TB, file, text string) {
 	i.Own(t, file)
 }
 
-func (i *Instance) initdb(t testing.TB, dir string) {
+func (i *Instance) initdb(t testing.TB, dir string, flags ...string) {
 	t.Helper()
-	_, err := i.as.Run(context.Background(), command.Op{Label: "initdb", Argv: []string{filepath.Join(BinDir, "initdb"),
-		"-D", dir, "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "-A", "trust", "--no-sync", "--no-instructions"}})
+	_, err := i.as.Run(context.Background(), command.Op{Label: "initdb", Argv: append([]string{filepath.Join(BinDir, "initdb"),
+		"-D", dir, "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "-A", "trust", "--no-sync", "--no-instructions"}, flags...)})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -383,5 +383,5 @@ func (b backedUp) newCluster(t *testing.T) {
 	expect(t, b.command(t, "node4", "backup", "create"), 1, "the repository belongs to cluster", "--take-over")
 	b.must(t, "node4", "backup", "create", "--take-over")
 	expect(t, b.command(t, "node1", "backup", "drill"), 1)
-	b.waitCheck(t, "node1", 1, "backups are configured, but not turned on")
+	b.waitCheck(t, "node1", 1, "has taken over the repository")
 }
