@@ -113,11 +113,11 @@ func listBackups(c *urfave.Context) error {
 			if b.DamagedPages {
 				kind += ", damaged pages"
 			}
-			lines = append(lines, []string{clock(b.Ended), b.ID, kind, b.Node, cluster.FormatBytes(b.Size), cluster.FormatBytes(b.Stored)})
+			lines = append(lines, []string{formatTime(b.Ended), b.ID, kind, b.Node, cluster.FormatBytes(b.Size), cluster.FormatBytes(b.Stored)})
 		}
 		for i, b := range files {
 			if c.Bool("all") || i == 0 || i == len(files)-1 {
-				lines = append(lines, []string{clock(b.At), b.ID[:8], "files", b.Node, "-", "-"})
+				lines = append(lines, []string{formatTime(b.At), b.ID[:8], "files", b.Node, "-", "-"})
 			}
 		}
 		slices.SortStableFunc(lines, func(a, b []string) int { return strings.Compare(a[0], b[0]) })
@@ -126,7 +126,7 @@ func listBackups(c *urfave.Context) error {
 			fmt.Fprintf(w, "\n--all lists %s of files in between.", cluster.Plural(len(files)-2, "more backup"))
 		}
 		if len(bases) > 0 {
-			fmt.Fprintf(w, "\n'understudy restore --at TIME' can go back to %s.\n", clock(bases[0].Ended))
+			fmt.Fprintf(w, "\n'understudy restore --at TIME' can go back to %s.\n", formatTime(bases[0].Ended))
 		}
 	})
 }
@@ -251,7 +251,7 @@ func printSchedules(c *urfave.Context, state backups.State) error {
 			result = "FAILED: " + row.Error
 		}
 		rows[t] = row
-		lines = append(lines, []string{string(t), row.Schedule, clock(row.Next), clock(row.Succeeded), orDash(row.Node), orDash(result)})
+		lines = append(lines, []string{string(t), row.Schedule, formatTime(row.Next), formatTime(row.Succeeded), orDash(row.Node), orDash(result)})
 	}
 	return show(c, rows, func(w io.Writer) {
 		table(w, "TASK SCHEDULE NEXT LAST_SUCCESS NODE RESULT", lines)
@@ -261,7 +261,7 @@ func printSchedules(c *urfave.Context, state backups.State) error {
 		}
 		for _, name := range slices.Sorted(maps.Keys(state.Nodes)) {
 			if n := state.Nodes[name]; !n.IsAlive(time.Now()) {
-				fmt.Fprintf(w, "\nThe backup-runner of %s has been silent since %s.\n", name, clock(n.Seen))
+				fmt.Fprintf(w, "\nThe backup-runner of %s has been silent since %s.\n", name, formatTime(n.Seen))
 			} else if n.Problem != "" {
 				fmt.Fprintf(w, "\n%s cannot use the repository: %s\n", name, n.Problem)
 			}

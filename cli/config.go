@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -89,7 +88,7 @@ func printConfig(w io.Writer, rows []configRow, versions string) {
 	for _, r := range rows {
 		number, at := "-", "-"
 		if r.Revision.ID != "" {
-			number, at = strconv.FormatUint(r.Revision.Number, 10), r.Revision.At.Local().Format(time.DateTime)
+			number, at = strconv.FormatUint(r.Revision.Number, 10), formatTime(r.Revision.At)
 		}
 		lines = append(lines, []string{r.Node, r.Path, number, orDash(r.Revision.Node), at, cmp.Or(r.Reason, "current")})
 	}

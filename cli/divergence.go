@@ -145,19 +145,12 @@ func listDivergences(c *urfave.Context, m *member, _ []string) error {
 		var lines [][]string
 		for _, h := range list {
 			lines = append(lines, []string{
-				h.ID, h.HeldBy, clock(h.First), clock(h.Last),
+				h.ID, h.HeldBy, formatTime(h.First), formatTime(h.Last),
 				strconv.Itoa(h.Transactions), strconv.Itoa(h.Changes), completeness(h.Summary),
 			})
 		}
 		table(w, "ID HELD_BY FIRST LAST TRANSACTIONS CHANGES EXPORTED", lines)
 	})
-}
-
-func clock(t time.Time) string {
-	if t.IsZero() {
-		return "-"
-	}
-	return t.Local().Format(time.DateTime)
 }
 
 func completeness(s divergence.Summary) string {
@@ -179,7 +172,7 @@ func printDivergence(w io.Writer, h heldExport) {
 	fmt.Fprintf(w, "divergence    %s, held by %s\n", printable(h.ID), h.HeldBy)
 	node := printable(h.Node)
 	fmt.Fprintf(w, "written by    %s in epoch %d, on timeline %d after %s\n", node, h.Epoch, h.Timeline, h.Fork)
-	fmt.Fprintf(w, "committed     %d transactions that changed data, from %s to %s\n", h.Transactions, clock(h.First), clock(h.Last))
+	fmt.Fprintf(w, "committed     %d transactions that changed data, from %s to %s\n", h.Transactions, formatTime(h.First), formatTime(h.Last))
 	if !h.Complete {
 		fmt.Fprintf(w, "NOT COMPLETE  %s; the whole data directory is in %s on %s\n",
 			cluster.OneLine(strings.Join(h.Missing, "; ")), printable(h.Physical), h.HeldBy)
@@ -207,7 +200,7 @@ func printDivergence(w io.Writer, h heldExport) {
 			what = "entries of " + strings.Join(s.Catalogs, ", ")
 		}
 		fmt.Fprintf(w, "\nthe schema of %s was changed at %s and is not exported: %s",
-			printable(cmp.Or(s.Database, "the server")), clock(s.At), cluster.OneLine(what))
+			printable(cmp.Or(s.Database, "the server")), formatTime(s.At), cluster.OneLine(what))
 	}
 	if len(h.Schema) > 0 {
 		fmt.Fprintln(w)
@@ -220,7 +213,7 @@ func printDivergedFiles(w io.Writer, node string, files []cluster.File) {
 	var removed [][]string
 	for _, f := range files {
 		if f.Removed {
-			removed = append(removed, []string{clock(f.Written), printable(f.Path)})
+			removed = append(removed, []string{formatTime(f.Written), printable(f.Path)})
 		} else {
 			written = append(written, f)
 		}

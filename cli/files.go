@@ -226,7 +226,7 @@ func printable[S ~string](p S) string {
 func printFiles(w io.Writer, files []cluster.File) {
 	var lines [][]string
 	for _, f := range files {
-		lines = append(lines, []string{clock(f.Written), cluster.FormatBytes(f.Size), printable(f.Path)})
+		lines = append(lines, []string{formatTime(f.Written), cluster.FormatBytes(f.Size), printable(f.Path)})
 	}
 	table(w, "WRITTEN SIZE PATH", lines)
 }

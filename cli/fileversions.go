@@ -61,7 +61,7 @@ func listVersions(c *urfave.Context, m *member, args []string) error {
 		if v.Mode.IsDir() {
 			name += "/"
 		}
-		list, lines = append(list, v), append(lines, []string{clock(v.Written), clock(v.Replaced), cluster.FormatBytes(v.Size), kept, name})
+		list, lines = append(list, v), append(lines, []string{formatTime(v.Written), formatTime(v.Replaced), cluster.FormatBytes(v.Size), kept, name})
 	}
 	return show(c, list, func(w io.Writer) {
 		if len(list) == 0 {

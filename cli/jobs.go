@@ -84,18 +84,11 @@ func listJobs(c *urfave.Context, m *member, _ []string) error {
 	return show(c, all, func(w io.Writer) {
 		var rows [][]string
 		for _, s := range all {
-			rows = append(rows, []string{s.Name, cmp.Or(s.Where, "not declared"), orDash(s.Schedule), clockOrDash(s.Next),
-				strconv.Itoa(s.Running), strconv.Itoa(s.Waiting), strconv.Itoa(s.Failed), clockOrDash(s.LastSuccess)})
+			rows = append(rows, []string{s.Name, cmp.Or(s.Where, "not declared"), orDash(s.Schedule), formatTime(s.Next),
+				strconv.Itoa(s.Running), strconv.Itoa(s.Waiting), strconv.Itoa(s.Failed), formatTime(s.LastSuccess)})
 		}
 		table(w, "NAME WHERE SCHEDULE NEXT RUNNING WAITING FAILED-24H LAST-SUCCESS", rows)
 	})
-}
-
-func clockOrDash(t time.Time) string {
-	if t.IsZero() {
-		return "-"
-	}
-	return clock(t)
 }
 
 func runJob(c *urfave.Context) error {
@@ -249,7 +242,7 @@ func showJobHistory(c *urfave.Context, m *member, _ []string) error {
 			for _, name := range slices.Sorted(maps.Keys(j.Parameters)) {
 				words = append(words, fmt.Sprintf("%s=%.30s", name, cluster.OneLine(j.Parameters[name])))
 			}
-			rows = append(rows, []string{strconv.FormatInt(j.ID, 10), strings.Join(words, " "), string(j.State), clock(j.Created),
+			rows = append(rows, []string{strconv.FormatInt(j.ID, 10), strings.Join(words, " "), string(j.State), formatTime(j.Created),
 				took.Round(100 * time.Millisecond).String(), strconv.Itoa(len(j.Attempts)), orDash(last.Node), last.Detail})
 		}
 		table(w, "ID JOB STATE ENQUEUED RAN ATTEMPTS NODE DETAIL", rows)

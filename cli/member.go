@@ -129,7 +129,7 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 		return v, fmt.Errorf("read the cluster's state from Consul on %s: %w", m.host.Record.Node.Name, err)
 	}
 	if t, removed := v.Removed[m.host.Record.Node.Name]; removed {
-		return v, fmt.Errorf("%s was removed from the cluster by %s at %s; %s", t.Node, t.By, t.At.Local().Format(time.DateTime), joinAgain)
+		return v, fmt.Errorf("%s was removed from the cluster by %s at %s; %s", t.Node, t.By, formatTime(t.At), joinAgain)
 	}
 	return v, nil
 }

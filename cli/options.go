@@ -280,10 +280,3 @@ func (m *member) recordEvent(ctx context.Context, kind, message string, data any
 	}
 	return nil
 }
-
-func orDash(s string) string {
-	if s == "" {
-		return "-"
-	}
-	return s
-}

@@ -74,6 +74,21 @@ func blankUnprintable(r rune) rune {
 	return ' '
 }
 
+func orDash(s string) string {
+	if s == "" {
+		return "-"
+	}
+	return s
+}
+
+// formatTime returns t in the local time zone, or "-" if it is zero.
+func formatTime(t time.Time) string {
+	if t.IsZero() {
+		return "-"
+	}
+	return t.Local().Format(time.DateTime)
+}
+
 // progress shows the steps of a command on standard error. On a terminal it counts the seconds of
 // the current step. Elsewhere it prints one line per step.
 type progress struct {

@@ -87,7 +87,7 @@ func restoreTime(c *urfave.Context) (time.Time, error) {
 	now := time.Now()
 	at, err := parseTime(c, "at", now)
 	if err == nil && at.After(now) {
-		err = usagef("--at %s is in the future; it is %s now", clock(at), clock(now))
+		err = usagef("--at %s is in the future; it is %s now", formatTime(at), formatTime(now))
 	}
 	return at, err
 }
@@ -122,9 +122,9 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 			return err
 		}
 	case !c.Bool("yes"):
-		return usagef("the restore of %s is unfinished; add --yes to continue it, or give it up with --cancel", clock(p.At))
+		return usagef("the restore of %s is unfinished; add --yes to continue it, or give it up with --cancel", formatTime(p.At))
 	default:
-		fmt.Fprintf(c.App.ErrWriter, "Continuing the restore of %s.\n", clock(p.At))
+		fmt.Fprintf(c.App.ErrWriter, "Continuing the restore of %s.\n", formatTime(p.At))
 	}
 	kept, err := h.ToTime(c.Context, *p, c.Bool("skip-standbys"))
 	if err != nil {
@@ -135,7 +135,7 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 		return withHowToContinue(c, err, h, command)
 	}
 	return show(c, map[string]any{"at": p.At, "kept": kept}, func(w io.Writer) {
-		fmt.Fprintf(w, "The state of %s is restored.\n", clock(p.At))
+		fmt.Fprintf(w, "The state of %s is restored.\n", formatTime(p.At))
 		printInDoubtList(w, kept.InDoubt)
 		printDamagedList(w, kept.Damaged)
 		printKept(w, kept, h.Registry == nil)
@@ -167,18 +167,18 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	count := func(files []cluster.FileVersion) string {
 		return cluster.Plural(len(slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return f.Mode.IsDir() })), "file")
 	}
-	fmt.Fprintf(w, "This restores the state of %s (%s).\n\n", clock(p.At), p.At.Format("MST"))
+	fmt.Fprintf(w, "This restores the state of %s (%s).\n\n", formatTime(p.At), p.At.Format("MST"))
 	switch {
 	case !inCluster && !p.Before.Unarchived && p.At.After(p.Before.At) && !p.LastArchived.IsZero() && p.LastArchived.Before(p.At):
-		fmt.Fprintf(w, "Lost:      any commit since %s, when WAL was last archived\n", clock(p.LastArchived))
+		fmt.Fprintf(w, "Lost:      any commit since %s, when WAL was last archived\n", formatTime(p.LastArchived))
 	case !p.Before.Unarchived || inCluster: // a cluster archives the rest, or refuses
 		fmt.Fprintf(w, "Lost:      every commit of the last %s, and until the application has stopped\n", time.Since(p.At).Round(time.Second))
 	case !p.LastArchived.IsZero() && p.LastArchived.Before(p.Before.At):
-		fmt.Fprintf(w, "Lost:      at least every commit since %s, when WAL was last archived\n", clock(p.LastArchived))
+		fmt.Fprintf(w, "Lost:      at least every commit since %s, when WAL was last archived\n", formatTime(p.LastArchived))
 	default: // the repository may be a copy with new times
 		fmt.Fprintln(w, "Lost:      every commit after the end of the WAL archive")
 	}
-	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), clock(p.Base.Ended))
+	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), formatTime(p.Base.Ended))
 	fmt.Fprintf(w, "Files:     %s to bring back or replace, %s to remove\n", count(p.Changes.Write), count(p.Changes.Remove))
 	if n := len(p.Changes.Stay); n > 0 {
 		fmt.Fprintf(w, "           The restore leaves %s in place that the backup lacks, written before that time.\n", cluster.Plural(n, "file"))
@@ -186,7 +186,7 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	var nearest []string
 	for _, b := range []backups.FileBackup{p.Before, p.After} {
 		if b.ID != "" && !b.Unarchived && !b.InGap && !b.At.Before(p.Database.Backups[0].Ended) {
-			nearest = append(nearest, clock(b.At))
+			nearest = append(nearest, formatTime(b.At))
 		}
 	}
 	switch {
@@ -294,7 +294,7 @@ func extract(c *urfave.Context, h *restore.Host) error {
 		return err
 	}
 	return show(c, got, func(w io.Writer) {
-		fmt.Fprintf(w, "The state of %s is in %s.\n", clock(got.At), e.Dir)
+		fmt.Fprintf(w, "The state of %s is in %s.\n", formatTime(got.At), e.Dir)
 		if got.Files != "" {
 			fmt.Fprintf(w, "The files are below %s.\n", filepath.Join(got.Files, string(e.Path)))
 		}

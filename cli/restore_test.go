@@ -21,13 +21,13 @@ func TestPlanSaysThatTheArchiveLacksCommits(t *testing.T) {
 		want, not                 []string
 	}{
 		"latest": {at, beyond, beyond, reached,
-			[]string{"NOT a consistent point", "every commit since " + clock(archived), alternative}, []string{"is a consistent point", "of the last"}},
+			[]string{"NOT a consistent point", "every commit since " + formatTime(archived), alternative}, []string{"is a consistent point", "of the last"}},
 		"later": {at.Add(time.Minute), beyond, backups.FileBackup{}, reached,
 			[]string{"NOT a consistent point", alternative}, []string{"Nearest", "of the last"}},
 		"between": {at.Add(-time.Minute), reached, beyond, reached,
-			[]string{"Nearest consistent point: " + clock(reached.At) + "\n"}, []string{"NOT"}},
+			[]string{"Nearest consistent point: " + formatTime(reached.At) + "\n"}, []string{"NOT"}},
 		"now": {time.Now(), reached, backups.FileBackup{}, reached,
-			[]string{"any commit since " + clock(archived)}, []string{"of the last"}},
+			[]string{"any commit since " + formatTime(archived)}, []string{"of the last"}},
 		"no alternative": {at, beyond, beyond, backups.FileBackup{}, []string{"NOT a consistent point"}, []string{"--at"}},
 	} {
 		p := restore.Plan{LastArchived: archived}

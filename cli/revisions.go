@@ -38,7 +38,7 @@ func listRevisions(c *urfave.Context, m *member, _ []string) error {
 	}
 	var lines [][]string
 	for _, r := range all {
-		lines = append(lines, []string{r.ID, r.At.Local().Format(time.DateTime), r.Person + " on " + r.By, r.String()})
+		lines = append(lines, []string{r.ID, formatTime(r.At), r.Person + " on " + r.By, r.String()})
 	}
 	return show(c, all, func(w io.Writer) { table(w, "REVISION AT BY CHANGES", lines) })
 }

@@ -58,7 +58,7 @@ func restoreSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
 	}
 	fmt.Fprintf(out(c), "The snapshot is from %s, by understudy %s with PostgreSQL %d.\n"+
 		"It replaces the database and the files of this host. The present ones are kept.\n",
-		clock(s.Created), cluster.OneLine(s.Understudy), s.Postgres)
+		formatTime(s.Created), cluster.OneLine(s.Understudy), s.Postgres)
 	h.WarnOfUnlisted(s.Files)
 	h.WarnOfUnsaved(s.Files)
 	inCluster := h.Registry != nil || p.Former != nil

@@ -77,18 +77,18 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 }
 
 func printStatus(w io.Writer, s clusterStatus) {
-	fmt.Fprintf(w, "cluster   %s, since %s\n", s.ID, s.Created.Local().Format(time.DateTime))
+	fmt.Fprintf(w, "cluster   %s, since %s\n", s.ID, formatTime(s.Created))
 	fmt.Fprintf(w, "active    %s, epoch %d, timeline %d\n", orDash(s.Active), s.Epoch, s.Timeline)
 	fmt.Fprintf(w, "because   %s\n", s.Reason)
 	printAddress(w, s.Address)
 	if s.Paused != nil {
 		fmt.Fprintf(w, "paused    since %s, on %s: automatic failover is off; 'understudy cluster resume' ends it\n",
-			s.Paused.At.Local().Format(time.DateTime), s.Paused.By)
+			formatTime(s.Paused.At), s.Paused.By)
 	}
 	if r := s.Restore; r != nil {
 		fmt.Fprintf(w, "services  %s; if no command runs there, continue with 'understudy restore --yes'\n", r)
 	} else if m := s.Maintenance; m != nil {
-		fmt.Fprintf(w, "services  %s since %s, by %s; 'understudy cluster maintenance off' ends it\n", m, m.At.Local().Format(time.DateTime), m.By)
+		fmt.Fprintf(w, "services  %s since %s, by %s; 'understudy cluster maintenance off' ends it\n", m, formatTime(m.At), m.By)
 	}
 	if s.Services != "" {
 		fmt.Fprintf(w, "services  %s\n", s.Services)

@@ -194,7 +194,7 @@ func listTokens(c *urfave.Context, m *member, _ []string) error {
 			r.State = "expired"
 		}
 		rows = append(rows, r)
-		lines = append(lines, []string{r.ID, orDash(r.Node), orDash(string(r.Kind)), r.Expires.Local().Format(time.DateTime), r.State})
+		lines = append(lines, []string{r.ID, orDash(r.Node), orDash(string(r.Kind)), formatTime(r.Expires), r.State})
 	}
 	return show(c, rows, func(w io.Writer) { table(w, "ID NODE KIND EXPIRES STATE", lines) })
 }
