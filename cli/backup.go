@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
-	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -93,7 +92,7 @@ func listBackups(c *urfave.Context) error {
 	if _, err := exactArgs(c); err != nil {
 		return err
 	}
-	h, err := node.OpenQuiet(c.String("root"))
+	h, err := openHost(c)
 	if err != nil {
 		return err
 	}

@@ -260,7 +260,7 @@ func (m *member) replaceGossipKey(ctx context.Context, c *urfave.Context) error 
 
 // renewOffline renews this host's certificate without help from another member.
 func renewOffline(ctx context.Context, c *urfave.Context) error {
-	h, err := node.OpenQuiet(c.String("root"))
+	h, err := openHost(c)
 	if err != nil {
 		return err
 	}

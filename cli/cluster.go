@@ -230,7 +230,7 @@ func request(c *urfave.Context, o cluster.Options) (*node.Host, membership.Reque
 			return nil, r, err
 		}
 	}
-	h, err := node.OpenQuiet(c.String("root"))
+	h, err := openHost(c)
 	return h, r, err
 }
 

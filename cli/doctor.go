@@ -63,7 +63,7 @@ func printFindings(w io.Writer, findings []finding) {
 
 // examine goes from the host to the cluster. It stops where it cannot look further.
 func examine(c *urfave.Context) []finding {
-	h, err := node.OpenQuiet(c.String("root"))
+	h, err := openHost(c)
 	findings := outcome("understudy.yaml is valid", err)
 	if err != nil {
 		return findings

@@ -27,8 +27,12 @@ type member struct {
 	peers *api.Client
 }
 
+// openHost opens the host under --root, which need not be a member.
+func openHost(c *urfave.Context) (*node.Host, error) { return node.OpenForCommand(c.String("root")) }
+
+// openMember fails unless this host has finished its start or join, and was not removed since.
 func openMember(c *urfave.Context) (*member, error) {
-	h, err := node.OpenQuiet(c.String("root"))
+	h, err := openHost(c)
 	if err != nil {
 		return nil, err
 	}

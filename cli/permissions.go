@@ -26,7 +26,7 @@ func permissionsCommand() *urfave.Command {
 			if _, err := exactArgs(c); err != nil {
 				return err
 			}
-			h, err := node.OpenQuiet(c.String("root"))
+			h, err := openHost(c)
 			if err != nil {
 				return err
 			}

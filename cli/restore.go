@@ -47,7 +47,7 @@ func onHost(do func(c *urfave.Context, h *restore.Host, args []string) error, na
 		if err != nil {
 			return err
 		}
-		host, err := node.OpenQuiet(c.String("root"))
+		host, err := openHost(c)
 		if err != nil {
 			return err
 		}

@@ -8,7 +8,6 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/membership"
-	"github.com/understudy-ha/understudy/node"
 )
 
 func teardownCommand() *urfave.Command {
@@ -30,7 +29,7 @@ func teardownCommand() *urfave.Command {
 			if _, err := exactArgs(c); err != nil {
 				return err
 			}
-			h, err := node.OpenQuiet(c.String("root"))
+			h, err := openHost(c)
 			if err != nil {
 				return err
 			}

@@ -29,7 +29,7 @@ func waitForAddressCommand() *urfave.Command {
 			}
 			ctx, cancel := context.WithTimeout(c.Context, addressTimeout)
 			defer cancel()
-			check := func() error { return node.CheckAddress(record.Node.Address) }
+			check := func() error { return node.CheckHasAddress(record.Node.Address) }
 			if err := wait.Retry(ctx, 50*time.Millisecond, check); err != nil {
 				return fmt.Errorf("this host lacks the node's address: %w; check its network with 'ip address'", err)
 			}

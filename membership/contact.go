@@ -66,7 +66,7 @@ func firstManager(ctx context.Context, pin string, addresses []string) (string, 
 	answers := make(chan answer, len(addresses))
 	for _, address := range addresses {
 		go func() {
-			_, _, err := node.Clock(pin, ipOf(address)).Clock(ctx, address)
+			_, _, err := node.ClockClient(pin, ipOf(address)).Clock(ctx, address)
 			answers <- answer{address, err}
 		}()
 	}

@@ -159,7 +159,7 @@ func (j *joining) admission(ctx context.Context) error {
 	for holder, secret := range made {
 		secrets[string(holder)] = secret
 	}
-	reply, err := node.Contact(j.pin, ipOf(j.contact)).Join(ctx, j.contact,
+	reply, err := node.JoinClient(j.pin, ipOf(j.contact)).Join(ctx, j.contact,
 		api.JoinRequest{TokenID: j.tokenID, Secret: j.secret, CSR: csr, Node: rec.Node, Secrets: secrets})
 	if err != nil {
 		return err
@@ -195,7 +195,7 @@ const clockApart = 5 * time.Minute
 // checkClock rejects a host whose clock is far from the cluster's. Certificate validity depends on
 // the clocks, and so does the choice between partitions after a split.
 func (j *joining) checkClock(ctx context.Context) error {
-	theirs, took, err := node.Clock(j.pin, ipOf(j.contact)).Clock(ctx, j.contact)
+	theirs, took, err := node.ClockClient(j.pin, ipOf(j.contact)).Clock(ctx, j.contact)
 	if err != nil {
 		return err
 	}

@@ -6,9 +6,9 @@ import (
 	"syscall"
 )
 
-// CheckAddress fails unless this host has the IP address, and can use it. It sends nothing, and
+// CheckHasAddress fails unless this host has the IP address, and can use it. It sends nothing, and
 // needs no netlink socket, which most of our units may not open.
-func CheckAddress(ip string) error {
+func CheckHasAddress(ip string) error {
 	own := net.ParseIP(ip)
 	if own == nil {
 		return &net.ParseError{Type: "IP address", Text: ip}
@@ -24,6 +24,6 @@ func CheckAddress(ip string) error {
 
 // LacksAddress reports whether this host certainly lacks the IP address.
 func LacksAddress(ip string) bool {
-	err := CheckAddress(ip)
+	err := CheckHasAddress(ip)
 	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.ENETUNREACH)
 }

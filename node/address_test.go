@@ -32,7 +32,7 @@ func TestLacksAddress(t *testing.T) {
 			"127.0.0.12": false, "192.0.2.1": false, "192.0.2.2": false, "198.51.100.1": false, "2001:db8::1": false,
 			"192.0.2.3": true, "203.0.113.1": true, "2001:db8::2": true,
 		} {
-			if err := CheckAddress(ip); LacksAddress(ip) != want || (err != nil) != want {
+			if err := CheckHasAddress(ip); LacksAddress(ip) != want || (err != nil) != want {
 				t.Errorf("%s with ip_nonlocal_bind=%s: got %v, want lacking: %v", ip, nonlocal, err, want)
 			}
 		}

@@ -51,8 +51,9 @@ func Open(root, component string) (*Host, error) {
 	return h, nil
 }
 
-// OpenQuiet is Open for a command: it logs warnings only, to standard error.
-func OpenQuiet(root string) (*Host, error) {
+// OpenForCommand is Open for a command. It uses the operator's token in Consul, and logs only
+// warnings, to standard error.
+func OpenForCommand(root string) (*Host, error) {
 	h, err := read(root)
 	if err != nil {
 		return nil, err
@@ -196,13 +197,13 @@ func (h *Host) Peers() (*api.Client, error) {
 	return api.NewMemberClient(h.Record.Node.Address, conf), nil
 }
 
-// Contact returns a client for the manager at address (IP). It verifies the manager only against
-// the CA pin of a join token.
-func Contact(pin, address string) *api.Client { return api.NewClient(certs.BootstrapTLS(pin, address)) }
+// JoinClient returns a client for the manager at ip. It verifies the manager only against the CA
+// pin of a join token.
+func JoinClient(pin, ip string) *api.Client { return api.NewClient(certs.BootstrapTLS(pin, ip)) }
 
-// Clock is like Contact, but works even if this host's clock is wrong. Use it to read the manager's
-// clock.
-func Clock(pin, address string) *api.Client { return api.NewClient(certs.ClockTLS(pin, address)) }
+// ClockClient is like JoinClient, but works even if this host's clock is wrong. Use it to read the
+// manager's clock.
+func ClockClient(pin, ip string) *api.Client { return api.NewClient(certs.ClockTLS(pin, ip)) }
 
 // ServerTLS returns the TLS configuration of this node's API.
 func (h *Host) ServerTLS() (*tls.Config, error) { return h.Certs.ServerTLS() }

@@ -352,7 +352,7 @@ func (j *job) tearDown(ctx context.Context) error {
 }
 
 func (j *job) startAgain(ctx context.Context) error {
-	h, err := node.OpenQuiet(j.Layout.Root)
+	h, err := node.OpenForCommand(j.Layout.Root)
 	if err != nil {
 		return err
 	}

@@ -37,7 +37,7 @@ type testCluster struct {
 func (a *testCluster) watch(ctx context.Context) error {
 	var all sync.WaitGroup
 	for _, n := range a.Nodes {
-		host, err := node.OpenQuiet(n.Root)
+		host, err := node.OpenForCommand(n.Root)
 		if err != nil {
 			return err
 		}

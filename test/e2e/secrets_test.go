@@ -124,7 +124,7 @@ func (g *testCluster) readWithToken(t *testing.T, at, node string, h registry.Ho
 
 func (g *testCluster) host(t *testing.T, name string) *node.Host {
 	t.Helper()
-	h, err := node.OpenQuiet(filepath.Join(g.dir, name))
+	h, err := node.OpenForCommand(filepath.Join(g.dir, name))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -138,7 +138,7 @@ func witnessForgesToken(t *testing.T, g *testCluster) {
 		request.Secrets[string(h)] = registry.NewSecret()
 	}
 	ip := g.address(t, "node1")
-	_, err = node.Contact(pin, ip).Join(ctx, net.JoinHostPort(ip, "8009"), request)
+	_, err = node.JoinClient(pin, ip).Join(ctx, net.JoinHostPort(ip, "8009"), request)
 	expectRejected(t, "a forged token", err, "not made with this cluster's CA for a manager")
 }
 

@@ -172,7 +172,7 @@ func (r *Rig) RaftLeader(ctx context.Context) (string, error) {
 func raftLeader(ctx context.Context, root string) (name string, ok bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	host, err := node.OpenQuiet(root)
+	host, err := node.OpenForCommand(root)
 	if err != nil {
 		return "", false, err
 	}
