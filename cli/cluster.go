@@ -245,7 +245,7 @@ func withNextStep(err error, command string, h *node.Host) error {
 		return err
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("interrupted; run 'understudy cluster %s' with the same options to continue", command)
-	case len(h.Record.Done) > 1:
+	case h.Record.HasBegun():
 		return fmt.Errorf("%w\nCompleted steps are kept. Fix the cause and repeat the same command to continue.", err)
 	}
 	return err

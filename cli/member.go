@@ -37,7 +37,7 @@ func openMember(c *urfave.Context) (*member, error) {
 		return nil, err
 	}
 	switch r := h.Record; {
-	case r.Node.Name == "" || len(r.Done) <= 1:
+	case r.Node.Name == "" || !r.HasBegun():
 		return nil, h.NotMember()
 	case r.Removed:
 		return nil, fmt.Errorf("%s was removed from the cluster; %s", r.Node.Name, joinAgain)

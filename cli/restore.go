@@ -60,7 +60,7 @@ func onHost(do func(c *urfave.Context, h *restore.Host, args []string) error, na
 		p, _ := h.Unfinished()
 		r := host.Record
 		isBetweenClusters := p != nil && p.IsTearingDown() && (!r.Member || len(r.Done) == 0)
-		if !r.Member && len(r.Done) <= 1 || isBetweenClusters {
+		if !r.Member && !r.HasBegun() || isBetweenClusters {
 			return do(c, h, args)
 		}
 		m, err := openManager(c)

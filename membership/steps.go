@@ -151,9 +151,8 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	if err != nil {
 		return err
 	}
-	begun := len(rec.Done) > 1
 	switch {
-	case !begun:
+	case !rec.HasBegun():
 		if command == "join" {
 			n.Options = r.Options
 		}

@@ -95,7 +95,7 @@ func read(root string) (*Host, error) {
 		return nil, err
 	}
 	// Early in a join, and after a removal, the host may still join as another kind.
-	if h.Record.Node.Kind == cluster.Witness && len(h.Record.Done) > 1 && !h.Record.Removed {
+	if h.Record.Node.Kind == cluster.Witness && h.Record.HasBegun() && !h.Record.Removed {
 		h.Config = h.Config.ForWitness()
 	}
 	return h, nil

@@ -27,6 +27,10 @@ type Record struct {
 	Removed bool         `json:"removed"` // removed from the cluster since
 }
 
+// HasBegun reports whether start or join has done more than its first step, which only checks the
+// host. Until then, the operator may still choose another command, name, address or kind.
+func (r Record) HasBegun() bool { return len(r.Done) > 1 }
+
 // ErrNotMember means that the host has neither started nor joined a cluster.
 var ErrNotMember = errors.New("this host is not a member of a cluster; create one with 'understudy cluster start', or join one with 'understudy cluster join'")
 
