@@ -40,7 +40,7 @@ func newExecutors(host *node.Host) *executors {
 	e := &executors{host, host.Units(), map[string]executor{}}
 	for _, name := range host.Config.Jobs.Users() {
 		unit, socket := packaging.JobsSocket(name), host.Layout.Executor(name)
-		if host.Config.Services.Manager == "exec" { // dev mode has only one user
+		if host.Config.Services.IsDevMode() { // it has only one user
 			unit, socket = "understudy-jobs.service", host.Layout.Executor("")
 		}
 		e.byUser[name] = executor{api.NewExecutorClient(socket), unit}

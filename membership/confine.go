@@ -27,7 +27,7 @@ ExecStop=-+/bin/sh -c '[ "$$(systemctl is-system-running)" != stopping ] || exec
 // and the folders' mounts outlast file-sync. PermitFolders is idempotent. It reports whether
 // file-sync needs a restart.
 func PermitFolders(ctx context.Context, h *node.Host) (restart bool, err error) {
-	if h.Config.Services.Manager == "exec" || !h.Record.Node.Kind.RunsApplication() {
+	if h.Config.Services.IsDevMode() || !h.Record.Node.Kind.RunsApplication() {
 		return false, nil
 	}
 	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Unit]\n" + afterMounts(h.Config.Files) +

@@ -95,7 +95,7 @@ func configProblems(paths []cluster.ConfigStatus) (err error) {
 // PermitConfig lets config-helper write to the paths under config:, and restarts it if they have
 // changed. Its unit makes everything else read-only. PermitConfig is idempotent.
 func PermitConfig(ctx context.Context, h *node.Host) error {
-	if h.Config.Services.Manager == "exec" || h.Record.Node.Name == "" {
+	if h.Config.Services.IsDevMode() || h.Record.Node.Name == "" {
 		return nil
 	}
 	text := configDropIn(h)

@@ -21,7 +21,7 @@ import (
 // server must be stopped, and the drop-in takes effect when systemd next reloads. A dev node needs
 // no drop-in. guard is idempotent.
 func guard(h *node.Host) error {
-	if h.Config.Services.Manager == "exec" {
+	if h.Config.Services.IsDevMode() {
 		return nil
 	}
 	text, err := guardText(h)

@@ -35,7 +35,7 @@ func (h *Host) CheckPostgresManaged() error {
 	file := h.PostgresDropIn()
 	// An upgrade replaces the programs first. Its postinst then moves the drop-in.
 	for _, path := range []string{h.FormerPostgresDropIn(), file} {
-		if _, err := os.Stat(path); h.Config.Services.Manager == "exec" || !errors.Is(err, fs.ErrNotExist) {
+		if _, err := os.Stat(path); h.Config.Services.IsDevMode() || !errors.Is(err, fs.ErrNotExist) {
 			return nil
 		}
 	}

@@ -44,7 +44,7 @@ func (a application) Try(ctx context.Context, c config.Check) (ok bool, output s
 	switch {
 	case c.URL != "":
 		return probe.HTTP(ctx, c, a.host.Record.Node.Address)
-	case a.host.Config.Services.Manager == "exec":
+	case a.host.Config.Services.IsDevMode():
 		return a.commands.Run(ctx, c.Name)
 	}
 	socket, unit := a.host.Layout.CheckCommands(c.User), packaging.CheckCommandsSocket(c.User)

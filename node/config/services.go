@@ -24,6 +24,9 @@ type Services struct {
 	Checks  []Check  `yaml:"checks,omitempty"`
 }
 
+// IsDevMode reports whether the init of a dev node runs the units, instead of systemd.
+func (s Services) IsDevMode() bool { return s.Manager == "exec" }
+
 // Units returns all units of the application.
 func (s Services) Units() []string { return slices.Concat(s.Always, s.Leader) }
 
