@@ -109,7 +109,7 @@ func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) 
 // knownView reads the cluster's state. If consul-watcher finds this host cut off, it returns the
 // last known state and the reason.
 func (m *member) knownView(ctx context.Context) (v cluster.View, cutOff string, err error) {
-	if w := m.host.Verdict(); w.Verdict == cluster.Minority || w.Verdict == cluster.Isolated {
+	if w := m.host.Verdict(); w.Verdict.IsCutOff() {
 		if v, err := statefile.Read[cluster.View](m.host.Layout.Known()); err == nil {
 			return v, w.Reason, nil
 		}

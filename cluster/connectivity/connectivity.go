@@ -133,7 +133,7 @@ type Judgement struct {
 // answers alone end it once they have lasted a fifth of after. Until then the verdict is Undecided.
 func (c Observation) Judge(now time.Time, after time.Duration, before Judgement) Judgement {
 	j := c.judge(now, after, before)
-	j.wasCutOff = j.Verdict != cluster.Majority && (before.wasCutOff || j.cutOff())
+	j.wasCutOff = j.Verdict != cluster.Majority && (before.wasCutOff || j.Verdict.IsCutOff())
 	return j
 }
 
@@ -185,7 +185,7 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 	case now.Sub(j.lastMajority) < after:
 		j.Due = j.lastMajority.Add(after)
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))
-	case !before.cutOff() && c.mayBeBack(j.Missing, needed-reached):
+	case !before.Verdict.IsCutOff() && c.mayBeBack(j.Missing, needed-reached):
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; waiting for a second probe to confirm it", answer))
 	}
 	return j.minorityOrIsolated(c, before, reached <= 1 && refused == 0, fmt.Sprintf("for %s Consul has had no leader and %s", after, answer))
@@ -241,7 +241,7 @@ func (j Judgement) minorityOrIsolated(c Observation, before Judgement, alone boo
 	switch {
 	case alone && c.nothingOutside():
 		return j.as(cluster.Isolated, reason+"; no answer from "+c.outsideNames())
-	case alone && c.Asking && before.cutOff() && !c.reachesOutside():
+	case alone && c.Asking && before.Verdict.IsCutOff() && !c.reachesOutside():
 		return j.as(before.Verdict, before.Reason)
 	case alone && c.Asking && !c.reachesOutside():
 		return j.as(cluster.Undecided, reason+"; still waiting for pings to "+c.outsideNames())
@@ -279,10 +279,6 @@ func (j Judgement) majorityAnswers(now time.Time, stableFor time.Duration, befor
 	return j.as(cluster.Majority, "Consul has no leader, but "+answer)
 }
 
-func (j Judgement) cutOff() bool {
-	return j.Verdict == cluster.Minority || j.Verdict == cluster.Isolated
-}
-
 func (j Judgement) as(v cluster.Verdict, reason string) Judgement {
 	j.Verdict, j.Reason = v, reason
 	return j
@@ -297,7 +293,7 @@ func (j Judgement) Report(now time.Time) cluster.VerdictReport {
 // so. Any other verdict is judged from scratch.
 func Resume(r cluster.VerdictReport, now time.Time, after time.Duration) Judgement {
 	j := Judgement{Verdict: r.Verdict, Reason: r.Reason, Reached: r.Reached, Missing: r.Missing}
-	if j.cutOff() {
+	if j.Verdict.IsCutOff() {
 		j.wasCutOff, j.lastMajority = true, now.Add(-after)
 	}
 	return j

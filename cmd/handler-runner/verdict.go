@@ -38,7 +38,7 @@ func (a *adapters) noticeVerdicts(ctx context.Context, changed func()) error {
 		if v == before {
 			continue
 		}
-		if v == cluster.Minority || v == cluster.Isolated {
+		if v.IsCutOff() {
 			wait.Wake(a.cutOff)
 		}
 		before = v
