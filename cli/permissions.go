@@ -43,7 +43,7 @@ func permissionsCommand() *urfave.Command {
 			if err := membership.PermitConfig(c.Context, h); err != nil {
 				return err
 			}
-			renewed, err := membership.RenewGuard(c.Context, h)
+			renewed, err := membership.RenewPostgresDropIn(c.Context, h)
 			if renewed {
 				fmt.Fprintf(out(c), "updated the drop-in of %s\n", h.Config.Postgres.Unit)
 			}

@@ -233,7 +233,7 @@ func (j *joining) postgres(ctx context.Context) error {
 	if err := j.h.Units().Stop(ctx, unit); err != nil {
 		return err
 	}
-	if err := guard(j.h); err != nil {
+	if err := installPostgresDropIn(j.h); err != nil {
 		return err
 	}
 	if err := CertifyPostgres(j.h, pg.Access)(ctx); err != nil {

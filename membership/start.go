@@ -131,7 +131,7 @@ func (s starting) postgres(ctx context.Context) error {
 	if err := units.Stop(ctx, unit); err != nil {
 		return err
 	}
-	if err := guard(s.h); err != nil {
+	if err := installPostgresDropIn(s.h); err != nil {
 		return err
 	}
 	// Create the roles first: a prepared server starts as a standby, which is read-only.

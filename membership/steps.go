@@ -196,7 +196,7 @@ func forget(ctx context.Context, h *node.Host) error {
 	if err := disableAutoStart(h); err != nil {
 		return fmt.Errorf("forget the former cluster: %w", err)
 	}
-	if err := unguard(h); err != nil { // Disable reloads systemd
+	if err := uninstallDropIns(h); err != nil { // Disable reloads systemd
 		return fmt.Errorf("forget the former cluster: %w", err)
 	}
 	units := h.Units()

@@ -264,7 +264,7 @@ func restorePostgres(ctx context.Context, h *node.Host, force bool, left *Remain
 	if err != nil {
 		return err
 	}
-	if err := unguard(h); err != nil {
+	if err := uninstallDropIns(h); err != nil {
 		return err
 	}
 	// Enable and Disable also reload systemd.

@@ -17,20 +17,20 @@ import (
 )
 
 // The drop-in has the host's paths, and its removal leaves nothing behind.
-func TestGuard(t *testing.T) {
+func TestPostgresDropIn(t *testing.T) {
 	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
 	plain, err := packaging.Unit(packaging.PostgresDropIn)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if same, err := adapt(plain, config.DebianPostgres(15)); err != nil || same != plain {
+	if same, err := adaptDropIn(plain, config.DebianPostgres(15)); err != nil || same != plain {
 		t.Errorf("on Debian 12 the text changes: %v\n%s", err, same)
 	}
 	h.Config.Postgres = config.Postgres{
 		BinDir: "/opt/pg/bin", DataDir: "/srv/pg/data", ConfigFile: "/srv/pg/conf/postgresql.conf", User: "pg", Unit: "postgresql@16-own",
 	}
 	for range 2 {
-		if err := guard(h); err != nil {
+		if err := installPostgresDropIn(h); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -56,7 +56,7 @@ func TestGuard(t *testing.T) {
 		}
 	}
 	for range 2 {
-		if err := unguard(h); err != nil {
+		if err := uninstallDropIns(h); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -64,13 +64,13 @@ func TestGuard(t *testing.T) {
 		t.Errorf("the folder is left: %v", err)
 	}
 	h.Config.Postgres.DataDir = "/srv/my data"
-	if err := guard(h); err == nil {
+	if err := installPostgresDropIn(h); err == nil {
 		t.Error("a path with a space was written into a unit file")
 	}
 }
 
 // systemd reads only one drop-in of a name, and prefers the one in /etc/systemd/system.
-func TestNothingHidesGuard(t *testing.T) {
+func TestNothingHidesPostgresDropIn(t *testing.T) {
 	t.Setenv("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent") // never reload this machine's systemd
 	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
 	h.Config.Postgres = config.DebianPostgres(15)
@@ -82,27 +82,27 @@ func TestNothingHidesGuard(t *testing.T) {
 		}
 	}
 	touch(t, hiding)
-	if err := guard(h); err != nil {
+	if err := installPostgresDropIn(h); err != nil {
 		t.Fatal(err)
 	}
-	wantGone("guard")
+	wantGone("installPostgresDropIn")
 	touch(t, hiding)
-	if renewed, err := RenewGuard(t.Context(), h); !renewed {
+	if renewed, err := RenewPostgresDropIn(t.Context(), h); !renewed {
 		t.Errorf("the drop-in was not renewed: %v", err)
 	}
-	wantGone("RenewGuard")
+	wantGone("RenewPostgresDropIn")
 	touch(t, hiding)
-	if err := unguard(h); err != nil {
+	if err := uninstallDropIns(h); err != nil {
 		t.Fatal(err)
 	}
-	wantGone("unguard")
+	wantGone("uninstallDropIns")
 }
 
 // A dev node has a unit of its own.
-func TestGuardOfDevNode(t *testing.T) {
+func TestPostgresDropInOfDevNode(t *testing.T) {
 	h := &node.Host{Config: config.Defaults(), Layout: config.Paths(t.TempDir())}
 	h.Config.Services.Manager = "exec"
-	if err := guard(h); err != nil {
+	if err := installPostgresDropIn(h); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(h.Layout.Units); !errors.Is(err, fs.ErrNotExist) {

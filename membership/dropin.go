@@ -17,14 +17,14 @@ import (
 	"github.com/understudy-ha/understudy/services"
 )
 
-// guard installs a member's drop-in for PostgreSQL's unit. Until then the unit is Debian's own. The
-// server must be stopped, and the drop-in takes effect when systemd next reloads. A dev node needs
-// no drop-in. guard is idempotent.
-func guard(h *node.Host) error {
+// installPostgresDropIn writes a member's drop-in for PostgreSQL's unit. Until then the unit is
+// Debian's own. The server must be stopped, and the drop-in takes effect when systemd next reloads.
+// A dev node needs no drop-in. The call is idempotent.
+func installPostgresDropIn(h *node.Host) error {
 	if h.Config.Services.IsDevMode() {
 		return nil
 	}
-	text, err := guardText(h)
+	text, err := postgresDropInText(h)
 	if err != nil {
 		return err
 	}
@@ -38,9 +38,9 @@ func guard(h *node.Host) error {
 	return removeDropIns(h.FormerPostgresDropIn()) // it would hide ours
 }
 
-// RenewGuard updates the drop-in to this version's. It takes effect when PostgreSQL next starts. A
-// host without a drop-in is not a member and gets none.
-func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
+// RenewPostgresDropIn updates the drop-in to this version's. It takes effect when PostgreSQL next
+// starts. A host without a drop-in is not a member and gets none.
+func RenewPostgresDropIn(ctx context.Context, h *node.Host) (renewed bool, err error) {
 	old, err := os.ReadFile(h.PostgresDropIn())
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
@@ -48,21 +48,21 @@ func RenewGuard(ctx context.Context, h *node.Host) (renewed bool, err error) {
 	if err != nil {
 		return false, fmt.Errorf("read the drop-in for PostgreSQL's unit: %w", err)
 	}
-	text, err := guardText(h)
+	text, err := postgresDropInText(h)
 	if err != nil {
 		return false, err
 	}
 	if _, err := os.Lstat(h.FormerPostgresDropIn()); err != nil && bytes.Equal(old, text) {
 		return false, nil
 	}
-	if err := guard(h); err != nil {
+	if err := installPostgresDropIn(h); err != nil {
 		return false, err
 	}
 	return true, h.Units().Reload(ctx)
 }
 
-// unguard removes the drop-ins of a member.
-func unguard(h *node.Host) error {
+// uninstallDropIns removes the drop-ins of PostgreSQL and file-sync. That of config-helper stays.
+func uninstallDropIns(h *node.Host) error {
 	return removeDropIns(h.FormerPostgresDropIn(), h.PostgresDropIn(), foldersDropIn(h))
 }
 
@@ -82,19 +82,19 @@ const waitForAddress = `
 ExecStartPre=/usr/bin/understudy wait-for-address
 `
 
-func guardText(h *node.Host) ([]byte, error) {
+func postgresDropInText(h *node.Host) ([]byte, error) {
 	text, err := packaging.Unit(packaging.PostgresDropIn)
 	if err != nil {
 		return nil, err
 	}
-	if text, err = adapt(text, h.Config.Postgres); err != nil {
+	if text, err = adaptDropIn(text, h.Config.Postgres); err != nil {
 		return nil, fmt.Errorf("build the drop-in for PostgreSQL's unit: %w", err)
 	}
 	return []byte(text + waitForAddress), nil
 }
 
-// adapt replaces Debian 12's paths and user in the drop-in with those of this host.
-func adapt(text string, is config.Postgres) (string, error) {
+// adaptDropIn replaces Debian 12's paths and user in the drop-in with those of this host.
+func adaptDropIn(text string, is config.Postgres) (string, error) {
 	was := config.DebianPostgres(15)
 	for _, path := range []string{is.BinDir, is.DataDir, is.ConfigFile, is.User} {
 		if services.Quote(path) != path {
