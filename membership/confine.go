@@ -33,7 +33,7 @@ func PermitFolders(ctx context.Context, h *node.Host) (restart bool, err error) 
 	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Unit]\n" + afterMounts(h.Config.Files) +
 		"[Service]\n" + openFolders(h.Config.Files)
 	var units string
-	for _, unit := range slices.Concat(h.Config.Services.Always, h.Config.Services.Leader) {
+	for _, unit := range h.Config.Services.Units() {
 		if unit = cluster.UnitName(unit); strings.HasSuffix(unit, ".service") { // a socket stops after file-sync
 			units += " " + services.Quote(unit)
 		}

@@ -37,7 +37,7 @@ func withConfigStep(h *node.Host, steps []step, s step) []step {
 	if len(h.EtcPaths()) == 0 {
 		return steps
 	}
-	consul := slices.IndexFunc(steps, func(s step) bool { return s.name == "start Consul" })
+	consul := slices.IndexFunc(steps, func(s step) bool { return s.name == consulStep })
 	return slices.Insert(steps, consul+1, s)
 }
 

@@ -29,7 +29,7 @@ var ErrAway = errors.New("not every member is reachable")
 // key and removes all older ones.
 func (r GossipRotation) Rotate(ctx context.Context, view cluster.View, show Progress) error {
 	key := certs.GossipKey()
-	err := inTurn(ctx, []step{
+	err := runAll(ctx, []step{
 		{"check that all members are reachable", func(ctx context.Context) error { return r.checkReachable(ctx, view) }},
 		{"give every agent the new key", func(ctx context.Context) error { return r.Registry.Gossip.AddKey(ctx, key) }},
 		// Save the key before using it: an agent that has lost its data starts with the saved key.

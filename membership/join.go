@@ -43,7 +43,7 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 	}
 	j := joining{h: h, contacts: contacts, pin: pin, tokenID: id, secret: secret, seed: r.Seed, progress: progress}
 	steps := withConfigStep(h, j.steps(), step{"copy the configuration", j.copyConfig})
-	return run(ctx, h, withStepTimeout(steps, r.StepTimeout), show)
+	return runResumable(ctx, h, withStepTimeout(steps, r.StepTimeout), show)
 }
 
 const cloneStep = "clone the database"
@@ -76,7 +76,7 @@ type joining struct {
 // steps returns the steps for the host's kind. If a runner or a witness has a PostgreSQL, they
 // leave it alone.
 func (j *joining) steps() []step {
-	consul := step{"start Consul", func(ctx context.Context) error { return startConsul(ctx, j.h) }}
+	consul := step{consulStep, func(ctx context.Context) error { return startConsul(ctx, j.h) }}
 	daemons := step{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, j.h) }}
 	reach := func(name string, there func(cluster.Report) bool) step {
 		return step{name, func(ctx context.Context) error { return waitForState(ctx, j.h, there) }}

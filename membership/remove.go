@@ -75,7 +75,7 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	if !member { // an earlier attempt wrote the tombstone
 		steps = []step{revoke, expel}
 	}
-	if err := inTurn(ctx, steps, show); err != nil {
+	if err := runAll(ctx, steps, show); err != nil {
 		return fmt.Errorf("remove %s: %w", name, err)
 	}
 	return nil

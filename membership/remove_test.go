@@ -160,7 +160,7 @@ func TestRemovalSkipsTheFilesOfSilentNode(t *testing.T) {
 	r.WaitFiles = func(context.Context, cluster.Node, ...string) error { return errBroken }
 	var shown error
 	steps := []step{{"wait", func(ctx context.Context) error { return r.saveFiles(ctx, n) }}}
-	must(t, inTurn(t.Context(), steps, func(_ string, _ bool, err error) { shown = err }))
+	must(t, runAll(t.Context(), steps, func(_ string, _ bool, err error) { shown = err }))
 	if !errors.Is(shown, ErrSkipped) {
 		t.Errorf("the step ended with %v, want ErrSkipped", shown)
 	}

@@ -36,14 +36,14 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 		{"check this host", s.check},
 		{"create the cluster's CA and this node's certificate", s.authority},
 		{"prepare PostgreSQL for replication", s.postgres},
-		{"start Consul", func(ctx context.Context) error { return startConsul(ctx, h) }},
+		{consulStep, func(ctx context.Context) error { return startConsul(ctx, h) }},
 		{recordStep, func(ctx context.Context) error { return s.record(ctx, r.Options) }},
 		{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, h) }},
 		{"become active", func(ctx context.Context) error {
 			return waitForState(ctx, h, func(r cluster.Report) bool { return r.Open })
 		}},
 	}
-	return run(ctx, h, withConfigStep(h, steps, step{"record the configuration", s.recordConfig}), show)
+	return runResumable(ctx, h, withConfigStep(h, steps, step{"record the configuration", s.recordConfig}), show)
 }
 
 const recordStep = "record the cluster"

@@ -34,10 +34,15 @@ type Progress func(step string, done bool, err error)
 // An error that wraps it has a warning for the operator.
 var ErrSkipped = errors.New("skipped")
 
+// step is one part of a command. The record of start and join lists the finished steps by name, so
+// a renamed step runs again on a host whose command was interrupted before an upgrade.
 type step struct {
 	name string                          // shown to the operator: "clone the database"
 	do   func(ctx context.Context) error // must be idempotent
 }
+
+// consulStep is the name of the step that start and join share, and that withConfigStep looks for.
+const consulStep = "start Consul"
 
 // consulTimeout is how long a step waits for Consul. When a server joins or leaves, Consul's leader
 // may change more than once.
@@ -48,8 +53,8 @@ func (s step) run(ctx context.Context) error {
 	return registry.RetryFor(ctx, consulTimeout, func() error { return s.do(ctx) })
 }
 
-// run runs the steps that are not done yet, and saves the record after each.
-func run(ctx context.Context, h *node.Host, steps []step, show Progress) error {
+// runResumable runs the steps that are not done yet, and saves the record after each.
+func runResumable(ctx context.Context, h *node.Host, steps []step, show Progress) error {
 	for _, s := range steps {
 		if slices.Contains(h.Record.Done, s.name) {
 			continue
@@ -80,8 +85,8 @@ func withCause(ctx context.Context, err error) error {
 	return err
 }
 
-// inTurn runs all steps in order, without saving progress.
-func inTurn(ctx context.Context, steps []step, show Progress) error {
+// runAll runs all steps in order, without saving progress.
+func runAll(ctx context.Context, steps []step, show Progress) error {
 	for _, s := range steps {
 		show(s.name, false, nil)
 		err := s.run(ctx)

@@ -97,7 +97,7 @@ func TestRun(t *testing.T) {
 		}
 		shown = append(shown, name)
 	}
-	if err := run(t.Context(), h, steps, show); !errors.Is(err, broken) || !strings.HasPrefix(err.Error(), "two: ") {
+	if err := runResumable(t.Context(), h, steps, show); !errors.Is(err, broken) || !strings.HasPrefix(err.Error(), "two: ") {
 		t.Errorf("run: %v", err)
 	}
 	r, err := node.LoadRecord(h.Layout.Membership())
@@ -105,7 +105,7 @@ func TestRun(t *testing.T) {
 		t.Errorf("the record is %+v, %v", r, err)
 	}
 	fail, h.Record = false, r
-	if err := run(t.Context(), h, steps, show); err != nil {
+	if err := runResumable(t.Context(), h, steps, show); err != nil {
 		t.Error(err)
 	}
 	if r, err := node.LoadRecord(h.Layout.Membership()); err != nil || !r.Member {
@@ -126,7 +126,7 @@ func TestRunInterrupted(t *testing.T) {
 		cancel()
 		return errors.New("signal: terminated")
 	}}}
-	err := run(ctx, host(t), steps, func(string, bool, error) {})
+	err := runResumable(ctx, host(t), steps, func(string, bool, error) {})
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("run: %v", err)
 	}
@@ -139,7 +139,7 @@ func TestStepTimeoutSparesTheClone(t *testing.T) {
 			return step{name, func(ctx context.Context) error { return wait.Sleep(ctx, d) }}
 		}
 		steps := []step{takes(cloneStep, 10*time.Hour), takes("slow", 14*time.Minute), takes("stuck", 16*time.Minute)}
-		err := run(t.Context(), host(t), withStepTimeout(steps, 15*time.Minute), func(string, bool, error) {})
+		err := runResumable(t.Context(), host(t), withStepTimeout(steps, 15*time.Minute), func(string, bool, error) {})
 		if !errors.Is(err, context.DeadlineExceeded) || !strings.HasPrefix(err.Error(), "stuck: ") {
 			t.Errorf("run: %v", err)
 		}

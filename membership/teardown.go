@@ -73,7 +73,7 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 	if err := checkNoMinorityWrites(h); force && err != nil {
 		left.Warnings = append(left.Warnings, fmt.Sprintf("%v; dump the database before you empty this host; %s", err, seeSaveWrites))
 	}
-	if err := inTurn(ctx, append(steps, []step{
+	if err := runAll(ctx, append(steps, []step{
 		{"restore PostgreSQL's configuration", func(ctx context.Context) error { return restorePostgres(ctx, h, force, &left) }},
 		{"delete understudy's files", func(context.Context) error { return sweep(h) }},
 	}...), show); err != nil {
