@@ -18,5 +18,5 @@ func (c *Backups) Get(ctx context.Context) (backups.State, error) {
 
 // Update changes the state, and returns it. change may be called more than once.
 func (c *Backups) Update(ctx context.Context, change func(*backups.State)) (backups.State, error) {
-	return update(ctx, c.conn, keyBackups, func(s *backups.State) error { change(s); return nil })
+	return modifyJSON(ctx, c.conn, keyBackups, func(s *backups.State) error { change(s); return nil })
 }

@@ -1,6 +1,7 @@
 package registry
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -281,6 +282,33 @@ func (c *conn) modify(ctx context.Context, key string, change func(*api.KVPair) 
 		}
 	}
 	return fmt.Errorf("write %s: %w", key, ErrConflict)
+}
+
+var errUnchanged = errors.New("unchanged")
+
+// modifyJSON is modify for a decoded value, and returns the new value. It writes nothing if change
+// leaves the value as it is. A missing key is the zero T.
+func modifyJSON[T any](ctx context.Context, c *conn, key string, change func(*T) error) (value T, err error) {
+	err = c.modify(ctx, key, func(old *api.KVPair) ([]byte, error) {
+		var fresh T
+		if old != nil {
+			if err := decode(old, &fresh); err != nil {
+				return nil, err
+			}
+		}
+		before := encode(fresh)
+		if err := change(&fresh); err != nil {
+			return nil, err
+		}
+		if value = fresh; bytes.Equal(before, encode(value)) {
+			return nil, errUnchanged
+		}
+		return encode(value), nil
+	})
+	if errors.Is(err, errUnchanged) {
+		err = nil
+	}
+	return value, err
 }
 
 // casAttempts limits the retries of a compare-and-set. Each failure means that another writer won.

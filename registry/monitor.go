@@ -1,9 +1,7 @@
 package registry
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -29,46 +27,19 @@ const (
 	maxChanges  = 500
 )
 
-var errUnchanged = errors.New("unchanged")
-
-// update changes the JSON value of a key by compare-and-set, and returns it. It writes nothing if
-// change changes nothing. A missing key is the zero T.
-func update[T any](ctx context.Context, c *conn, key string, change func(*T) error) (value T, err error) {
-	err = c.modify(ctx, key, func(old *api.KVPair) ([]byte, error) {
-		var fresh T
-		if old != nil {
-			if err := decode(old, &fresh); err != nil {
-				return nil, err
-			}
-		}
-		before := encode(fresh)
-		if err := change(&fresh); err != nil {
-			return nil, err
-		}
-		if value = fresh; bytes.Equal(before, encode(value)) {
-			return nil, errUnchanged
-		}
-		return encode(value), nil
-	})
-	if errors.Is(err, errUnchanged) {
-		err = nil
-	}
-	return value, err
-}
-
 // UpdateLedger changes the cluster's ledger of alerts. change may be called more than once.
 func (c *Monitor) UpdateLedger(ctx context.Context, change func(*alert.Ledger)) (alert.Ledger, error) {
-	return update(ctx, c.conn, keyAlerts, func(l *alert.Ledger) error { change(l); return nil })
+	return modifyJSON(ctx, c.conn, keyAlerts, func(l *alert.Ledger) error { change(l); return nil })
 }
 
 // Users returns the users by name.
 func (c *Monitor) Users(ctx context.Context) (map[string]cluster.User, error) {
-	return update(ctx, c.conn, keyUsers, func(*map[string]cluster.User) error { return nil })
+	return modifyJSON(ctx, c.conn, keyUsers, func(*map[string]cluster.User) error { return nil })
 }
 
 // UpdateUsers changes the users. change may be called more than once.
 func (c *Monitor) UpdateUsers(ctx context.Context, change func(map[string]cluster.User) error) error {
-	_, err := update(ctx, c.conn, keyUsers, func(users *map[string]cluster.User) error {
+	_, err := modifyJSON(ctx, c.conn, keyUsers, func(users *map[string]cluster.User) error {
 		if *users == nil {
 			*users = map[string]cluster.User{}
 		}

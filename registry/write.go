@@ -93,7 +93,7 @@ func (c *Store) UpdateMaintenance(ctx context.Context, change func(*cluster.Main
 // UpdateRestore replaces the restore with the result of change, which may be called more than once.
 // It also raises Info.Restored to restored. After an error of change, nothing changes.
 func (c *Store) UpdateRestore(ctx context.Context, restored wal.Timeline, change func(*cluster.Restore) (*cluster.Restore, error)) error {
-	_, err := update(ctx, c.conn, keyCluster, func(info *cluster.Info) (err error) {
+	_, err := modifyJSON(ctx, c.conn, keyCluster, func(info *cluster.Info) (err error) {
 		if info.ID == "" {
 			return ErrNoCluster
 		}
