@@ -56,7 +56,7 @@ func startCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
-			h, r, err := request(c, o)
+			h, r, err := prepareRequest(c, o)
 			if err != nil {
 				return err
 			}
@@ -112,7 +112,7 @@ func joinCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
-			h, r, err := request(c, o)
+			h, r, err := prepareRequest(c, o)
 			if err != nil {
 				return err
 			}
@@ -209,7 +209,9 @@ func collationWarning(ctx context.Context, h *node.Host) string {
 	return mismatch
 }
 
-func request(c *urfave.Context, o cluster.Options) (*node.Host, membership.Request, error) {
+// prepareRequest validates the flags of start and join, and opens the host. For a witness it first
+// writes understudy.yaml, if that is missing.
+func prepareRequest(c *urfave.Context, o cluster.Options) (*node.Host, membership.Request, error) {
 	r := membership.Request{Name: c.String("cluster-node-name"), Address: c.String("cluster-host-ip"),
 		Kind: cluster.Kind(c.String("kind")), Options: cluster.Options{}.With(o)}
 	if r.Address != "" {

@@ -52,7 +52,7 @@ func explainChange(c *urfave.Context) error {
 	if err != nil {
 		return err
 	}
-	change, err := pick(history.Merge(archived, changes), epoch)
+	change, err := pickChange(history.Merge(archived, changes), epoch)
 	if err != nil {
 		return err
 	}
@@ -62,8 +62,8 @@ func explainChange(c *urfave.Context) error {
 	return show(c, change, func(w io.Writer) { fmt.Fprint(w, change.Report(time.Local)) })
 }
 
-// pick returns the change to an epoch, or the last change if epoch is zero.
-func pick(changes []history.Change, epoch cluster.Epoch) (history.Change, error) {
+// pickChange returns the change to an epoch, or the last change if epoch is zero.
+func pickChange(changes []history.Change, epoch cluster.Epoch) (history.Change, error) {
 	if len(changes) == 0 {
 		return history.Change{}, fmt.Errorf("the retained events contain no change of the active node; see 'understudy cluster events'")
 	}

@@ -32,14 +32,14 @@ func TestPick(t *testing.T) {
 	changes := recorded(t)
 	changes[3].Attempts = []history.Attempt{{Epoch: 40, Winner: "node3"}}
 	for epoch, want := range map[cluster.Epoch]cluster.Epoch{0: 6, 1: 1, 4: 4, 40: 4} {
-		if c, err := pick(changes, epoch); err != nil || c.Epoch != want {
+		if c, err := pickChange(changes, epoch); err != nil || c.Epoch != want {
 			t.Errorf("epoch %d: got %d, %v; want %d", epoch, c.Epoch, err, want)
 		}
 	}
-	if _, err := pick(changes, 7); err == nil || !strings.Contains(err.Error(), "cover epochs 1 to 6") {
+	if _, err := pickChange(changes, 7); err == nil || !strings.Contains(err.Error(), "cover epochs 1 to 6") {
 		t.Errorf("got %v, want an error that names the retained epochs", err)
 	}
-	if _, err := pick(nil, 0); err == nil {
-		t.Error("pick returned no error without any change")
+	if _, err := pickChange(nil, 0); err == nil {
+		t.Error("pickChange returned no error without any change")
 	}
 }

@@ -276,7 +276,7 @@ func updateNode(c *urfave.Context) error {
 	if _, ok := view.Nodes[name]; !ok {
 		return unknownNode(name)
 	}
-	changed, err := m.change(c.Context, name, o)
+	changed, err := m.changeOptions(c.Context, name, o)
 	if err == nil {
 		err = m.recordOptions(c.Context, changed)
 	}

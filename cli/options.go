@@ -186,7 +186,7 @@ func setOptions(c *urfave.Context) error {
 		printDraft(out(c), cluster.DiffOptions("", view.Info.Options, view.Info.Options.With(o)))
 		return nil
 	}
-	changed, err := m.change(c.Context, "", o)
+	changed, err := m.changeOptions(c.Context, "", o)
 	if err != nil {
 		return err
 	}
@@ -208,8 +208,9 @@ func preferredWarning(view cluster.View, name string) string {
 		name, strings.Join(view.Managers(), ", "))
 }
 
-// change sets the options of a node, or of the cluster if node is empty. It returns what changed.
-func (m *member) change(ctx context.Context, node string, o cluster.Options) (changed []cluster.OptionChange, err error) {
+// changeOptions sets the options of a node, or of the cluster if node is empty. It returns what
+// changed.
+func (m *member) changeOptions(ctx context.Context, node string, o cluster.Options) (changed []cluster.OptionChange, err error) {
 	if o["sync_mode"] == string(cluster.Async) {
 		view, err := m.view(ctx)
 		if err = cmp.Or(err, checkMayBecomeAsync(view)); err != nil {

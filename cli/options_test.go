@@ -86,7 +86,7 @@ func TestAMisspeltPreferredPrimaryGetsAWarning(t *testing.T) {
 func TestChangeIsReportedAfterALostAnswer(t *testing.T) {
 	for _, node := range []string{"", "alpha"} {
 		m := &member{reg: consulThatLosesAnAnswer(t)}
-		got, err := m.change(t.Context(), node, cluster.Options{"priority": "5"})
+		got, err := m.changeOptions(t.Context(), node, cluster.Options{"priority": "5"})
 		if want := cluster.DiffOptions(node, nil, cluster.Options{"priority": "5"}); err != nil || !slices.Equal(got, want) {
 			t.Errorf("node %q: got %v, %v; want %v", node, got, err, want)
 		}

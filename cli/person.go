@@ -28,5 +28,5 @@ func person() string {
 	return cluster.OneLine(name)
 }
 
-// operatorsRequest is the reason of a hand-over that this command asks for.
-func operatorsRequest() string { return "asked for by " + person() }
+// handOverReason returns the reason that the history shows for a hand-over by this command.
+func handOverReason() string { return "asked for by " + person() }

@@ -187,7 +187,7 @@ func restartServers(c *urfave.Context, m *member, _ []string) error {
 		return nil
 	}
 	return p.run("hand over from "+from.Name+", and restart PostgreSQL there", func() error {
-		request := api.SetActiveRequest{Why: operatorsRequest() + ", to restart PostgreSQL", Check: true}
+		request := api.SetActiveRequest{Why: handOverReason() + ", to restart PostgreSQL", Check: true}
 		// A standby that has just restarted needs a moment to be eligible.
 		if err := wait.RetryIf(ctx, 200*time.Millisecond, confirmTimeout, func(error) bool { return true }, func() error {
 			return m.peers.SetActive(ctx, from, request)

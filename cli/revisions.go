@@ -86,7 +86,7 @@ func rollback(c *urfave.Context) error {
 	}
 	var changed []cluster.OptionChange
 	for where, o := range back {
-		done, err := m.change(c.Context, where, o)
+		done, err := m.changeOptions(c.Context, where, o)
 		if err != nil {
 			return err
 		}

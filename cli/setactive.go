@@ -112,7 +112,7 @@ func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, t
 			return err
 		}
 	}
-	return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Why: operatorsRequest(), SkipFiles: skipFiles})
+	return m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Why: handOverReason(), SkipFiles: skipFiles})
 }
 
 // waitUntilActive waits until target accepts clients.
