@@ -257,7 +257,7 @@ func (m *member) recordOptions(ctx context.Context, changes []cluster.OptionChan
 	return m.recordEvent(ctx, cluster.EventOptions, revision{Changes: changes}.String(), changes)
 }
 
-// recordEvent records an operator's action on this host. The action stands even if this fails.
+// recordEvent records an operator's action on this host. A failure does not undo the action.
 func (m *member) recordEvent(ctx context.Context, kind, message string, data any) error {
 	by := m.host.Record.Node.Name
 	e := cluster.Event{At: time.Now(), Node: by, Kind: kind, By: person(), Message: message + ", by " + person() + " on " + by}

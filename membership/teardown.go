@@ -29,7 +29,7 @@ var ErrNotLast = errors.New("the cluster has other members")
 // Remains is what an operator must know after Teardown, even after one that has failed.
 type Remains struct {
 	Dirs     []string // divergence exports and file versions
-	Warnings []string // about what force has passed over
+	Warnings []string // about what force has skipped
 }
 
 // Teardown undoes the cluster setup on the last member, or on a removed one. It keeps the folders
@@ -37,10 +37,10 @@ type Remains struct {
 // starts PostgreSQL. It also keeps divergence exports and file versions.
 //
 // A host that has leftovers but no record counts as removed, because its cluster may be alive.
-// Teardown also stops its application. So it does on a removed host that has not noticed its
-// removal, whose Consul agent then leaves.
+// Teardown also stops the application there, and on a removed host that has not noticed its
+// removal. The Consul agent of a removed host leaves the cluster.
 //
-// force skips the checks for other members and for a minority's writes, and may pass over a
+// force skips the checks for other members and for a minority's writes, and may skip a
 // database that does not start. Teardown is safe to repeat until it succeeds.
 func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (left Remains, err error) {
 	rec := &h.Record
@@ -123,7 +123,7 @@ func wasManager(h *node.Host) bool {
 	})
 }
 
-// assumeRemoved gives a host without a record that of a removed node. It does not save the record:
+// assumeRemoved treats a host without a record as a removed node. It does not save that record:
 // the daemons that systemd keeps restarting would run with it.
 func assumeRemoved(h *node.Host) error {
 	h.Record = node.Record{Removed: true, Node: cluster.Node{Name: "unknown", Address: "127.0.0.1", Kind: cluster.Runner}}

@@ -36,7 +36,7 @@ const (
 	maxNoticesSize = 256 << 10
 	// remindWarnings is how often a reminder is sent while no alarm is critical.
 	remindWarnings = 24 * time.Hour
-	// passOnAfter is how long after a heal a node leaves its own trouble to the cluster's ledger.
+	// passOnAfter is how long after a heal a node leaves its own alarms to the cluster's ledger.
 	passOnAfter = time.Minute
 )
 
@@ -121,7 +121,7 @@ func (l *Ledger) Advance(in Input) {
 
 // AdvanceLocal brings a node's own ledger up to date. Its alarms are that the node's partition has
 // no majority or no Consul, and that no node is active while no manager can say so. A node that is
-// cut off adds its own trouble.
+// cut off adds its own alarms.
 func (l *Ledger) AdvanceLocal(in Input) {
 	l.close(in.At)
 	if !in.IsStale() {

@@ -11,10 +11,10 @@ import (
 	"github.com/understudy-ha/understudy/cluster/health"
 )
 
-// clearAfter is how long trouble must be gone before its alarm is cleared.
+// clearAfter is how long a problem must be gone before its alarm is cleared.
 const clearAfter = 5 * time.Second
 
-// Tracker knows how long each trouble has lasted, so that a short one raises no alarm. Every
+// Tracker knows how long each problem has lasted, so that a short one raises no alarm. Every
 // monitor keeps one in memory, to be ready when it becomes the sender.
 type Tracker struct {
 	began   time.Time
@@ -74,7 +74,7 @@ func (t *Tracker) lastingCauses(a health.Alarm, known []string) (causes []string
 	return slices.Compact(causes)
 }
 
-// suspend keeps a trouble of the observation before, but does not count the time since then.
+// suspend keeps a problem from the last observation, but does not count the time since then.
 func (t *Tracker) suspend(a health.Alarm, before time.Time) {
 	if s, ok := t.seen[a.Key()]; ok && s.last.Equal(before) {
 		t.seen[a.Key()] = span{s.first.Add(t.now.Sub(before)), t.now}
@@ -88,7 +88,7 @@ func (t *Tracker) Clone() *Tracker {
 	return &c
 }
 
-// Lasting returns the alarms whose trouble has lasted long enough.
+// Lasting returns the alarms whose problem has lasted long enough.
 func (t *Tracker) Lasting() []health.Alarm {
 	return slices.DeleteFunc(slices.Clone(t.current), func(a health.Alarm) bool { return !t.hasLasted(a) })
 }

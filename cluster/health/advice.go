@@ -10,7 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// Advice returns the weak points of a cluster's set-up. They are no reason for an alert.
+// Advice returns the weak points of a cluster's set-up. They raise no alarm.
 func Advice(s Snapshot) (advice []Alarm) {
 	add := func(remedy, format string, args ...any) {
 		advice = append(advice, Alarm{Severity: Info, Text: cluster.OneLine(fmt.Sprintf(format, args...)), Remedy: remedy})

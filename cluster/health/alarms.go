@@ -18,12 +18,13 @@ type Alarm struct {
 	Severity Severity `json:"severity"`
 	Text     string   `json:"text"`
 	Remedy   string   `json:"remedy"`
-	// Causes is set if the alarm can have several, such as the names of jobs. A new one is sent.
+	// Causes is set if the alarm can have several causes, such as failed jobs. A new cause sends the
+	// alarm again.
 	Causes []string `json:"causes,omitempty"`
 }
 
 // Key identifies an alarm while its text changes. A standby that is back but does not stream yet
-// is still the same trouble.
+// still has the same alarm.
 func (a Alarm) Key() string {
 	if a.Kind == Replication {
 		a.Kind = Offline
@@ -38,8 +39,8 @@ func (a Alarm) IsWorseThan(before Alarm) bool {
 		slices.ContainsFunc(a.Causes, func(c string) bool { return !slices.Contains(before.Causes, c) })
 }
 
-// CanJudge reports whether the absence of an alarm means that its trouble has ended. It does not
-// if those who would report it are silent.
+// CanJudge reports whether the absence of an alarm means that its problem has ended. That is
+// unknown while the node or the daemon that would report the problem is silent.
 func (s Snapshot) CanJudge(a Alarm) bool {
 	n := s.Node(cmp.Or(a.Node, s.Active()))
 	switch {

@@ -16,8 +16,9 @@ type judge struct {
 	alarms []Alarm
 }
 
-// add returns the first alarm with a key, so callers name the worst cause first. If that alarm
-// has Causes, it gets the texts of the later ones too. The result is valid until the next call.
+// add raises an alarm, and returns it. If an alarm with the same key exists, add returns that one
+// instead, so callers must add the worst cause first. The existing alarm gets the new text only if
+// it has Causes. The result is valid until the next call.
 func (j *judge) add(kind Kind, node string, severity Severity, remedy, format string, args ...any) *Alarm {
 	const longest = 400 // a node's report may hold any text
 	text := shorten(cluster.OneLine(fmt.Sprintf(format, args...)), longest)
@@ -94,7 +95,7 @@ func withoutDetails(messages ...string) (causes []string) {
 	return causes
 }
 
-// severityOn returns the severity of trouble that users feel only on the active node.
+// severityOn returns the severity of a problem that users feel only on the active node.
 func (j *judge) severityOn(n Node) Severity {
 	if n.Name == j.active {
 		return Critical

@@ -61,8 +61,8 @@ var fromChecks = []Kind{Application, Disk, Files}
 // Rule describes a kind of alarm.
 type Rule struct {
 	Kind Kind
-	Hold time.Duration // how long the trouble must last before it is raised
-	Good string        // what is true without it
+	Hold time.Duration // how long the problem must last before it is raised
+	Good string        // what doctor prints if there is no such alarm
 }
 
 // Kinds lists all kinds of alarm, the worst first.
@@ -98,5 +98,5 @@ func Kinds() []Rule {
 
 func (k Kind) index() int { return slices.IndexFunc(Kinds(), func(r Rule) bool { return r.Kind == k }) }
 
-// Hold returns how long this trouble must last before it is raised.
+// Hold returns how long a problem of this kind must last before its alarm is raised.
 func (k Kind) Hold() time.Duration { return Kinds()[k.index()].Hold }

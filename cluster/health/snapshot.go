@@ -34,7 +34,7 @@ type Node struct {
 	ClockAhead time.Duration     // of Self's clock, at least; negative if it is behind
 }
 
-// Failure returns the output of a check that has found a problem. One without a result has not.
+// Failure returns the output of a failing check. A check that only lacks a result does not count.
 func (n Node) Failure(check cluster.Check) (output string, fails bool) {
 	output, fails = n.Failing[string(check)]
 	return output, fails && !strings.HasPrefix(output, cluster.NoResult)
@@ -61,8 +61,8 @@ func (s Snapshot) Node(name string) Node {
 // IsStale reports whether View may be out of date.
 func (s Snapshot) IsStale() bool { return s.CutOff != "" || s.NoConsul != "" }
 
-// Active returns the name of the node that accepts writes, or "". Without Consul it takes a node's
-// own word. So it does in a paused cluster, where the active node needs no lock.
+// Active returns the name of the node that accepts writes, or "". It relies on the nodes' reports
+// without Consul, and in a paused cluster, where the active node needs no lock.
 func (s Snapshot) Active() string {
 	if n, ok := s.View.Active(); ok && !s.IsStale() {
 		return n.Name

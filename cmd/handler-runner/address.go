@@ -28,7 +28,7 @@ type addressClaims struct {
 	latest  atomic.Pointer[cluster.AddressReport]
 }
 
-// wake has the claim sent now. It does not block.
+// wake makes claimAddress send the claim now. It does not block.
 func (c *addressClaims) wake() {
 	wait.Wake(c.changed)
 }
