@@ -47,10 +47,7 @@ func (m *member) prepareOutdated(ctx context.Context, p *progress, target cluste
 	if !allowDataLoss || o.view.Leader.Held || o.snapshot.Serving() != "" {
 		return o.explainOutdated(nil)
 	}
-	const name = "give all Consul servers the same state"
-	p.begin(name)
-	err = m.reg.Raft.Reconcile(ctx)
-	p.end(name, err)
+	err = p.run("give all Consul servers the same state", func() error { return m.reg.Raft.Reconcile(ctx) })
 	if err != nil {
 		return fmt.Errorf("%w; repeat the command as root on a manager", err)
 	}

@@ -64,12 +64,12 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		}
 	}
 	began := time.Now()
-	p.begin(name)
-	if err = step(); err == nil {
-		err = m.waitUntilActive(ctx, target)
-	}
-	p.end(name, err)
-	if err != nil {
+	if err := p.run(name, func() error {
+		if err := step(); err != nil {
+			return err
+		}
+		return m.waitUntilActive(ctx, target)
+	}); err != nil {
 		return err
 	}
 	fmt.Fprintf(out(c), "%s is the active node (%d ms)\n", target, time.Since(began).Milliseconds())
@@ -119,14 +119,15 @@ func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, t
 func (m *member) waitUntilActive(ctx context.Context, target string) error {
 	watching, stop := context.WithCancel(ctx)
 	defer stop()
+	isActive := func(v cluster.View) bool { return v.Leader.Held && v.Leader.Ready && v.Leader.Node == target }
 	var last cluster.View
 	_ = m.reg.Store.Watch(watching, func(v cluster.View) { // fails only when stopped
-		if last = v; v.Leader.Held && v.Leader.Ready && v.Leader.Node == target || v.Elected.Node != target {
+		if last = v; isActive(v) || v.Elected.Node != target {
 			stop()
 		}
 	}, nil)
 	switch {
-	case last.Leader.Held && last.Leader.Ready && last.Leader.Node == target:
+	case isActive(last):
 		return nil
 	case ctx.Err() != nil:
 		return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
