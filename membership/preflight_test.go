@@ -64,7 +64,7 @@ func TestAnAliasIsRefused(t *testing.T) {
 		{"ssh", "ssh.service", false},
 		{"ssh.service", "", false}, // dev mode has no aliases
 	} {
-		if err := checkName(c.listed, services.Definition{Name: c.name}); (err != nil) != c.refused {
+		if err := checkNoAlias(c.listed, services.Definition{Name: c.name}); (err != nil) != c.refused {
 			t.Errorf("%+v: got %v", c, err)
 		}
 	}
