@@ -31,7 +31,7 @@ func Logger(root, component string) *slog.Logger {
 // to journald instead, with one field for each attribute: NODE, COMPONENT, EPOCH, EVENT and so on.
 func (h *Host) logger() *slog.Logger {
 	var out slog.Handler = slog.NewTextHandler(os.Stderr, nil)
-	if journal, ok := services.Journal(); ok {
+	if journal, ok := services.JournaldHandler(); ok {
 		out = journal
 	}
 	if file := h.logFile(); file != nil {

@@ -9,9 +9,9 @@ import (
 	"github.com/coreos/go-systemd/v22/journal"
 )
 
-// Journal returns a handler that writes to journald, with a field for each attribute: NODE,
+// JournaldHandler returns a handler that writes to journald, with a field for each attribute: NODE,
 // COMPONENT, EPOCH, EVENT and so on. ok reports whether standard error is connected to journald.
-func Journal() (h slog.Handler, ok bool) {
+func JournaldHandler() (h slog.Handler, ok bool) {
 	ours, err := journal.StderrIsJournalStream()
 	return journald{}, err == nil && ours
 }
