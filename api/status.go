@@ -46,7 +46,7 @@ func StatusHandler(n Node, o StatusOptions) http.Handler {
 		mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) { serveHealth(w, r, n, passes) })
 	}
 	if o.Metrics != nil {
-		mux.Handle("GET /metrics", o.Metrics)
+		mux.Handle("GET /metrics", withoutBody(o.Metrics))
 	}
 	mux.HandleFunc("GET /files/wait", filesWaitHandler(n, o.WaitFiles))
 	toActive := func(w http.ResponseWriter, r *http.Request) {
@@ -65,6 +65,15 @@ func StatusHandler(n Node, o StatusOptions) http.Handler {
 		return mux
 	}
 	return basicAuth(mux, o.BasicAuth)
+}
+
+// withoutBody hides the body of a request. A stranger could withhold it, and so hold up next.
+func withoutBody(next http.Handler) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		bare := *r // http.Server still needs the original body
+		bare.Body, bare.ContentLength, bare.TransferEncoding = http.NoBody, 0, nil
+		next.ServeHTTP(w, &bare)
+	}
 }
 
 // healthPaths are the paths that configurations for Patroni use, and when each answers 200.

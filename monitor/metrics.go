@@ -8,6 +8,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	dto "github.com/prometheus/client_model/go"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/history"
@@ -43,10 +45,22 @@ func newMetrics(host *node.Host) *metrics {
 	return m
 }
 
+// handler gathers for one caller at a time. The others wait: if it refused them, a stranger could
+// make every scrape fail. It writes outside of that turn, and without gzip, whose buffer is large.
 func (m *metrics) handler() http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(m, m.steps, m.outage)
-	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: 4})
+	turn := semaphore.NewWeighted(1)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		gather := func() ([]*dto.MetricFamily, error) {
+			if err := turn.Acquire(r.Context(), 1); err != nil {
+				return nil, err
+			}
+			defer turn.Release(1)
+			return registry.Gather()
+		}
+		promhttp.HandlerFor(prometheus.GathererFunc(gather), promhttp.HandlerOpts{DisableCompression: true}).ServeHTTP(w, r)
+	})
 }
 
 // observe takes the latest state. Only the winner counts a change, so that a sum counts it once.
