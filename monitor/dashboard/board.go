@@ -40,7 +40,7 @@ type Board struct {
 	gate     *gate
 	frame    atomic.Pointer[frame] // nil until the first State
 	watchers atomic.Int32
-	commands map[string]chan struct{} // limits those that run at once, by role
+	commands sync.Map // a semaphore for the commands of each user, by name
 }
 
 // frame is one State, rendered when somebody first asks.
@@ -52,9 +52,7 @@ type frame struct {
 
 // New returns a Board. It shows nothing until Show is called.
 func New(o Options) *Board {
-	return &Board{Options: o, gate: newGate(o.Users, o.Log), commands: map[string]chan struct{}{
-		"viewer": make(chan struct{}, 4), "operator": make(chan struct{}, 4),
-	}}
+	return &Board{Options: o, gate: newGate(o.Users, o.Log)}
 }
 
 // Show replaces the State. Only one goroutine may call it.

@@ -31,6 +31,10 @@ var sectionIDs = []string{"summary", "nodes", "failover", "attention", "jobs", "
 const policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
 
+// maxCommands is how many commands one user may run at once. Some wait for minutes, so a shared
+// limit would let one user block the others.
+const maxCommands = 4
+
 // sendTimeout drops a client that does not read.
 const sendTimeout = 30 * time.Second
 
@@ -227,11 +231,13 @@ func (b *Board) serveCommand(w http.ResponseWriter, r *http.Request, p person, f
 		http.Error(w, err.Error(), http.StatusForbidden)
 		return
 	}
+	own, _ := b.commands.LoadOrStore(p.Name, make(chan struct{}, maxCommands))
+	running := own.(chan struct{})
 	select {
-	case b.commands[p.Role()] <- struct{}{}:
-		defer func() { <-b.commands[p.Role()] }()
+	case running <- struct{}{}:
+		defer func() { <-running }()
 	default:
-		http.Error(w, "too many commands are running; try again", http.StatusServiceUnavailable)
+		http.Error(w, "too many of your commands are running; try again", http.StatusServiceUnavailable)
 		return
 	}
 	ctx, who := r.Context(), fmt.Sprintf("%s from %s", p.Name, addressOf(r))

@@ -237,3 +237,37 @@ func TestFullPage(t *testing.T) {
 		t.Errorf("the page has %d bytes:\n%.3000s", len(page), page)
 	}
 }
+
+// "cluster nodes wait" lasts for as long as a member is offline.
+func TestOneUserCannotBlockTheCommandsOfAnother(t *testing.T) {
+	f := newFixture(State{})
+	f.users["nagios"] = f.users["vic"]
+	vic, nagios := f.session(t, "vic"), f.session(t, "nagios")
+	settled, release := make(chan struct{}), make(chan struct{})
+	f.Run = func(_ context.Context, _ string, args []string, _ func(remote.Output)) {
+		if args[1] == "nodes" {
+			settled <- struct{}{}
+			<-release
+		}
+	}
+	run := func(cookie, args string) int {
+		return f.call("10.0.0.9", "POST /api/command", `{"args": ["cluster", `+args+`]}`, "Cookie", cookie).Code
+	}
+	var waits sync.WaitGroup
+	for range 20 {
+		waits.Go(func() {
+			if run(vic, `"nodes", "wait"`) != http.StatusOK {
+				settled <- struct{}{}
+			}
+		})
+		<-settled
+	}
+	if own, other := run(vic, `"check"`), run(nagios, `"check"`); own != http.StatusServiceUnavailable || other != http.StatusOK {
+		t.Errorf("the busy user gets the status %d, and another one %d", own, other)
+	}
+	close(release)
+	waits.Wait()
+	if code := run(vic, `"check"`); code != http.StatusOK {
+		t.Errorf("after the waits, the user gets the status %d", code)
+	}
+}
