@@ -179,9 +179,9 @@ func (s *Store) List(match func(name string) bool) (list []Version, err error) {
 		return nil, err
 	}
 	defer store.Close()
-	err = walk(store, ".", func(id string) (err error) {
+	err = walk(store, ".", func(id string, hasEntries bool) (err error) {
 		v, ok := parse(id)
-		if !ok || !match(v.Name) {
+		if !ok || hasEntries || !match(v.Name) {
 			return nil
 		}
 		if v.Info, err = store.Stat(id); tree.IsMissing(err) {
@@ -194,19 +194,23 @@ func (s *Store) List(match func(name string) bool) (list []Version, err error) {
 	return list, err
 }
 
-// walk visits everything in the store, files before their directory.
-func walk(store *tree.Dir, dir string, visit func(id string) error) error {
+// walk visits everything in the store, files before their directory. A directory with entries is
+// never a version, whatever name the application has given it.
+func walk(store *tree.Dir, dir string, visit func(id string, hasEntries bool) error) error {
 	entries, err := readDir(store, dir)
 	if tree.IsMissing(err) {
 		return nil
 	}
 	errs := []error{err}
 	for _, e := range entries {
-		id := path.Join(dir, e.Name())
-		if e.IsDir() {
+		if id := path.Join(dir, e.Name()); e.IsDir() {
 			errs = append(errs, walk(store, id, visit))
+		} else {
+			errs = append(errs, visit(id, false))
 		}
-		errs = append(errs, visit(id))
+	}
+	if dir != "." {
+		errs = append(errs, visit(dir, len(entries) > 0))
 	}
 	return errors.Join(errs...)
 }
@@ -230,10 +234,10 @@ func (s *Store) Prune(before time.Time, count int) error {
 	}
 	defer store.Close()
 	byName, used := map[string][]Version{}, map[string]bool{}
-	err = walk(store, ".", func(id string) error {
+	err = walk(store, ".", func(id string, hadEntries bool) error {
 		switch v, isVersion := parse(id); {
 		case used[id], isVersion && v.Origin != Replaced && v.Origin != Touched && v.Origin != Local:
-		case !isVersion:
+		case !isVersion, hadEntries:
 			s.removeLeftover(store, id)
 			return nil
 		case v.Kept.Before(before) && v.Origin != Local:

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -189,4 +190,38 @@ func TestAVersionHasTheModeOfItsData(t *testing.T) {
 			t.Fatalf("the secret is kept as %+v: %v", info, err)
 		}
 	}
+}
+
+// The store repeats the folder's directories, and the application chooses their names.
+func TestADirectoryCannotPassForAVersion(t *testing.T) {
+	dir, store, now := t.TempDir(), t.TempDir(), time.Now()
+	folder, err := tree.Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer folder.Close()
+	s, stamp := &Store{Dir: store, Trusted: store}, "~"+now.AddDate(1, 0, 0).UTC().Format(timeFormat)
+	kept := []string{"own/report.pdf" + stamp + "/x", "own/.." + stamp + "/x", "own"}
+	for _, name := range kept {
+		err := os.MkdirAll(filepath.Join(dir, name), 0o755)
+		if _, keepErr := s.Keep(folder, name, Replaced, time.Time{}); errors.Join(err, keepErr) != nil {
+			t.Fatal(err, keepErr)
+		}
+	}
+	expect := func(want []string) {
+		t.Helper()
+		list, err := s.List(func(string) bool { return true })
+		var names []string
+		for _, v := range list {
+			names = append(names, v.Name)
+		}
+		if err != nil || !slices.Equal(names, want) {
+			t.Errorf("there are versions of %q, want %q: %v", names, want, err)
+		}
+	}
+	expect(kept)
+	if err := s.Prune(now.Add(time.Hour), 10); err != nil {
+		t.Fatal(err)
+	}
+	expect(nil)
 }
