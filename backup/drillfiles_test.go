@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -65,5 +66,22 @@ func TestADrillFailsIfADirectoryListingIsDamaged(t *testing.T) {
 	cause := regexp.MustCompile(`exit status \d: (decrypting blob .* failed|panic: )`) // restic 0.18.0 crashes
 	if got, err := r.drillFiles(t.Context(), b, func(string) {}); err == nil || !cause.MatchString(errorText(err)) {
 		t.Errorf("got %q and %v, want restic's error", got, err)
+	}
+}
+
+// A read from a FIFO waits for as long as a writer has it open.
+func TestADrillDoesNotWaitForAFIFO(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	must(t, syscall.Mkfifo(dir+"/saved", 0o644))
+	writer, err := os.OpenFile(dir+"/saved", os.O_RDWR, 0)
+	must(t, err)
+	defer writer.Close()
+	defer time.AfterFunc(5*time.Second, func() { writer.Close() }).Stop()
+	root, err := tree.Open(dir)
+	must(t, err)
+	defer root.Close()
+	if sum, _ := liveSum(root, "saved"); sum != "" {
+		t.Error("the drill has read the FIFO to its end")
 	}
 }

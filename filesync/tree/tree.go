@@ -136,11 +136,29 @@ func (d *Dir) Sub(name string) (*Dir, error) {
 	return &Dir{fd: fd, path: path.Join(d.path, name)}, nil
 }
 
-// Read opens a file for reading.
-func (d *Dir) Read(name string) (*os.File, error) { return d.openFile(name, unix.O_RDONLY) }
+// Read opens a file for reading. A special file counts as missing.
+func (d *Dir) Read(name string) (*os.File, error) { return d.openPlain(name, unix.O_RDONLY) }
 
-// Edit opens an existing file for reading and writing.
-func (d *Dir) Edit(name string) (*os.File, error) { return d.openFile(name, unix.O_RDWR) }
+// Edit is like Read, but also opens the file for writing.
+func (d *Dir) Edit(name string) (*os.File, error) { return d.openPlain(name, unix.O_RDWR) }
+
+// openPlain refuses special files. Despite O_NONBLOCK, package os would let a read from a pipe wait
+// for as long as somebody has it open for writing.
+func (d *Dir) openPlain(name string, flags int) (*os.File, error) {
+	f, err := d.openFile(name, flags)
+	if err != nil {
+		return nil, err
+	}
+	info, err := StatFile(f)
+	if err == nil && info.IsSpecial() {
+		err = &fs.PathError{Op: "open", Path: f.Name(), Err: unix.ENOENT}
+	}
+	if err != nil {
+		_ = f.Close()
+		return nil, err
+	}
+	return f, nil
+}
 
 // List returns the names in a directory, in any order.
 func (d *Dir) List(name string) ([]string, error) {

@@ -87,3 +87,18 @@ func TestAFileThatTakesANameIsNotChanged(t *testing.T) {
 		t.Errorf("the key has the mode %v: %v", info.Mode, err)
 	}
 }
+
+// A read from a FIFO would wait for as long as a writer has it open, whatever the flags.
+func TestAFIFOCountsAsMissing(t *testing.T) {
+	dir := t.TempDir()
+	d, err := Open(dir)
+	if err = errors.Join(err, unix.Mkfifo(dir+"/pipe", 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+	for name, open := range map[string]func(string) (*os.File, error){"read": d.Read, "edit": d.Edit} {
+		if _, err := open("pipe"); !IsMissing(err) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
