@@ -9,6 +9,8 @@ import (
 	"strings"
 	"syscall"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
@@ -113,6 +115,11 @@ func syncDir(path string) error {
 		return fmt.Errorf("sync %s: %w", path, err)
 	}
 	return nil
+}
+
+// checkWritable fails if PostgreSQL's user cannot create a file in dir.
+func (u *systemUser) checkWritable(dir string) error {
+	return u.Write(func() error { return unix.Faccessat(unix.AT_FDCWD, dir, unix.W_OK|unix.X_OK, unix.AT_EACCESS) })
 }
 
 // makeDir durably creates a folder as PostgreSQL's user.

@@ -74,6 +74,25 @@ func (s *Settings) missingConf(ctx context.Context) string {
 	return ""
 }
 
+// permissionProblem returns why the owner or the mode of our files would block a failover, or "".
+// Nothing else shows that, because a server that runs keeps replicating. It needs no server.
+func (s *Settings) permissionProblem() string {
+	for _, dir := range []string{s.cfg.confDir(), s.cfg.own("")} {
+		if err := s.user.checkWritable(dir); err != nil {
+			problem := fmt.Sprintf("the user %s cannot write to %s, which blocks a failover: %v", s.cfg.SystemUser, dir, err)
+			if os.IsPermission(err) {
+				problem += "; check its mode, or " + s.cfg.chownRemedy("chown -R", dir)
+			}
+			return problem
+		}
+	}
+	if key, err := os.Lstat(s.cfg.pairFile()); err == nil && key.Mode().Perm()&0o077 != 0 {
+		return fmt.Sprintf("other users have access to PostgreSQL's key, so PostgreSQL can neither start nor connect to another node; "+
+			"run 'sudo -u %s chmod 0600 %s'", s.cfg.SystemUser, s.cfg.pairFile())
+	}
+	return ""
+}
+
 // normalValue gives the common spellings of a boolean one form.
 func normalValue(v string) string {
 	switch v = strings.ToLower(v); v {

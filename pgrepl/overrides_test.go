@@ -290,6 +290,27 @@ func TestNarrowSocketIsReported(t *testing.T) {
 	a.wantProblem(t, "")
 }
 
+// After chmod -R or chown, replication continues. Only the next failover or start would fail.
+func TestWrongPermissionsAreReported(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	for _, c := range []struct {
+		path        string
+		wrong, mode os.FileMode
+		want        string
+	}{
+		{"conf.d", 0o555, 0o755, "cannot write to "},
+		{"understudy", 0o550, 0o750, "cannot write to "},
+		{"understudy/postgres.pem", 0o644, 0o600, "chmod 0600 "},
+	} {
+		path := filepath.Join(filepath.Dir(a.ConfigFile), c.path)
+		must(t, os.Chmod(path, c.wrong))
+		a.wantProblem(t, c.want+path)
+		must(t, os.Chmod(path, c.mode))
+	}
+	a.wantProblem(t, "")
+}
+
 // An earlier copy of the database never starts. The alarm and the elections must say why.
 func TestOutdatedDirectoryIsReported(t *testing.T) {
 	t.Parallel()

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -102,8 +101,8 @@ func (s *Setup) folderProblems() (problems []Problem) {
 		add("the folder "+s.cfg.confDir()+" is missing", "create it, and put the line include_dir = 'conf.d' into "+s.cfg.ConfigFile)
 	}
 	for _, dir := range []string{filepath.Dir(s.cfg.DataDir), filepath.Dir(s.cfg.ConfigFile), s.cfg.confDir()} {
-		if err := s.user.Write(func() error { return unix.Faccessat(unix.AT_FDCWD, dir, unix.W_OK, unix.AT_EACCESS) }); os.IsPermission(err) {
-			add(s.cfg.SystemUser+" cannot write to the folder "+dir, s.chownRemedy("chown", dir))
+		if os.IsPermission(s.user.checkWritable(dir)) {
+			add(s.cfg.SystemUser+" cannot write to the folder "+dir, s.cfg.chownRemedy("chown", dir))
 		}
 	}
 	if n := len(filepath.Join(s.cfg.SocketDir, ".s.PGSQL.65535")); n > maxSocketPath {
@@ -123,7 +122,7 @@ func (s *Setup) ownerProblems(dir os.FileInfo) (problems []Problem) {
 		}
 		problems = append(problems, Problem{fmt.Sprintf("%s belongs to %s and not to %s, the user that PostgreSQL runs as",
 			file, userName(owner), s.cfg.SystemUser),
-			s.chownRemedy("chown -R", s.cfg.DataDir) + ", or correct postgres.user"})
+			s.cfg.chownRemedy("chown -R", s.cfg.DataDir) + ", or correct postgres.user"})
 		return true
 	}
 	if others(s.cfg.DataDir, dir) {
@@ -147,14 +146,14 @@ func (s *Setup) ownerProblems(dir os.FileInfo) (problems []Problem) {
 
 // chownRemedy says how root gives a folder to PostgreSQL's user. That user can put a link into the
 // path, also after this check. So the command enters the folder first, and checks where it is.
-func (s *Setup) chownRemedy(chown, dir string) string {
+func (c *Config) chownRemedy(chown, dir string) string {
 	dir = filepath.Clean(dir)
 	for part := dir; part != filepath.Dir(part); part = filepath.Dir(part) {
 		if target, err := os.Readlink(part); err == nil {
 			return fmt.Sprintf("%s is a symbolic link to %q; find out who created it before you change any owner", part, target)
 		}
 	}
-	return fmt.Sprintf(`as root, run 'cd -P %s && test "$PWD" = %[1]s && %s %s: .'`, dir, chown, s.cfg.SystemUser)
+	return fmt.Sprintf(`as root, run 'cd -P %s && test "$PWD" = %[1]s && %s %s: .'`, dir, chown, c.SystemUser)
 }
 
 // userName returns a user's name, or the number if it has none.

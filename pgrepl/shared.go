@@ -164,10 +164,10 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 			return r, err
 		}
 	}
-	marks := s.data.markProblem()
+	files := cmp.Or(s.data.markProblem(), s.permissionProblem())
 	r, err = s.reportShared(ctx, settings)
 	if isDown(err) {
-		return cluster.SettingsReport{Problem: marks}, nil
+		return cluster.SettingsReport{Problem: files}, nil
 	}
 	if err != nil {
 		return r, err
@@ -178,7 +178,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if problems := append(s.overrides(), s.socketProblems(ctx)...); len(problems) > 0 {
 		r.Problem = problems[0].What + "; " + problems[0].Remedy
 	}
-	r.Problem = cmp.Or(marks, r.Problem)
+	r.Problem = cmp.Or(files, r.Problem)
 	return r, nil
 }
 
