@@ -58,7 +58,7 @@ type Database struct {
 	IdleAt wal.Position
 	// StartupFiles changes while a promotion resets unlogged relations. Otherwise it means nothing.
 	StartupFiles uint32
-	// LowLimit names a setting that is lower than on the primary. Replay then needs a restart.
+	// LowLimit names a setting that is too low for replay or for a promotion. A restart raises it.
 	LowLimit string
 	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.
 	Ahead *time.Duration

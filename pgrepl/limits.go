@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 
 	"golang.org/x/sync/errgroup"
 )
@@ -17,8 +18,8 @@ func (c *Config) limitsFile() string { return filepath.Join(c.confDir(), "unders
 
 // RaiseLimits raises max_connections and the four other settings that must be at least as high on a
 // standby as on its primary. It reads the primary's values from pg_control. It also raises
-// max_replication_slots if more slots are on disk, or the server would not start. Call it before
-// each start.
+// max_replication_slots if more slots are on disk, or the server would not start, and to what a
+// promotion needs. Call it before each start.
 func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 	defer wrap(&err, "raise the limits that are too low")
 	control, err := s.data.ControlData(ctx)
@@ -32,7 +33,7 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	control.limits[slotsLimit] = s.data.countSlots()
+	control.limits[slotsLimit] = max(s.data.countSlots(), s.data.neededSlots())
 	// ALTER SYSTEM or a later file may override our file. The end of postgresql.auto.conf always
 	// wins.
 	for _, file := range []string{s.cfg.limitsFile(), s.data.autoConf()} {
@@ -52,7 +53,7 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 		if err != nil && !isMissing(err) {
 			return err
 		}
-		if err := s.user.writeFile(file, string(text)+"\n# Raised by understudy to what the primary or the slots on disk need.\n"+lines, 0o640); err != nil {
+		if err := s.user.writeFile(file, string(text)+"\n# Raised by understudy to what the primary or the slots need.\n"+lines, 0o640); err != nil {
 			return err
 		}
 	}
@@ -76,6 +77,13 @@ func (d *DataDir) countSlots() int {
 	var slots []os.DirEntry
 	_ = d.user.Do(func() (err error) { slots, err = os.ReadDir(filepath.Join(d.cfg.DataDir, "pg_replslot")); return err })
 	return len(slots)
+}
+
+// neededSlots returns how many slots an active node needs: one for each other manager, and
+// archiveSlot. It returns zero if it cannot read the list of managers.
+func (d *DataDir) neededSlots() int {
+	managers, _ := d.user.readOptional(d.cfg.managersFile())
+	return len(strings.Fields(managers))
 }
 
 // missingLimits returns those of the needed limits that the files set too low.

@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -62,7 +63,7 @@ func (m *Monitor) Observe(ctx context.Context) Observation {
 		o.StartupFiles = m.data.startupFiles()
 	}
 	if o.ReplayPaused {
-		o.LowLimit = m.lowLimit(ctx)
+		o.LowLimit = cmp.Or(m.lowLimit(ctx), o.LowLimit)
 	}
 	if open, err := m.access.clientsAllowed(); err == nil {
 		o.AllowClients = cluster.TriOf(open)
@@ -121,7 +122,7 @@ const unansweredSQL = `w.last_msg_send_time = w.last_msg_receipt_time and w.last
 const observeSQL = `select r, (select system_identifier::text from pg_control_system()),
 	case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
 	case when r then coalesce(pg_last_wal_replay_lsn()::text, '') else '' end,
-	current_setting('synchronous_standby_names'), current_setting('primary_conninfo'),
+	current_setting('synchronous_standby_names'), current_setting('primary_conninfo'), current_setting('max_replication_slots')::int,
 	case when ` + unansweredSQL + ` then 'starting' else coalesce(w.status, '') end,
 	w.last_msg_receipt_time, w.last_msg_send_time, coalesce(w.latest_end_lsn::text, ''),
 	(select count(*) ` + clients + `),
@@ -140,10 +141,11 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var timeline, written, flushed, replayed, names, conninfo, upstreamEnd string
 	var receivedAt, sentAt *time.Time
 	var replicas []string
+	var slots int
 	var now stream
 	// Planning this query costs more than running it, so each session prepares it once.
 	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &o.SystemID, &timeline, &replayed, &names, &conninfo,
-		&o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict,
+		&slots, &o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict,
 		&now.receiver, &now.timeline, &written, &flushed)
 	if err != nil {
 		return o, err
@@ -167,6 +169,9 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 		// each of them on every commit.
 		m.sessions.ident.drain()
 		return o, nil
+	}
+	if slots < m.data.neededSlots() { // its promotion would fail
+		o.LowLimit = slotsLimit
 	}
 	if last := m.replaying.Load(); o.Streaming() && last != nil && *last == now {
 		o.Position = wal.Position{Timeline: now.timeline, LSN: max(lsnOrZero(flushed), o.Replayed)}

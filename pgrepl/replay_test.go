@@ -71,6 +71,26 @@ func TestLimitIsRaisedToSlotsOnDisk(t *testing.T) {
 	}
 }
 
+// A standby has no slots on disk, so it starts with any limit. Its promotion would then fail.
+func TestLimitIsRaisedToTheNumberOfManagers(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.12")
+	a.sql(t, "alter system set max_replication_slots = 1")
+	a.Stop(t)
+	a.boot(t)
+	if limit := a.Monitor.Observe(ctx).LowLimit; limit != "max_replication_slots" {
+		t.Errorf("LowLimit is %q, want max_replication_slots", limit)
+	}
+	a.Stop(t)
+	must(t, a.Replication.PrepareStart(ctx))
+	a.boot(t)
+	if limit := a.Monitor.Observe(ctx).LowLimit; limit != "" {
+		t.Errorf("LowLimit is %s after a restart, want it empty", limit)
+	}
+	must(t, a.Replication.EnsureSlots(ctx, "2", []string{"node-b", "node-c"}))
+}
+
 func TestObserveReportsWhatBlocksReplay(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)

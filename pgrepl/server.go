@@ -206,7 +206,8 @@ type Observation struct {
 
 	ReplayPaused   bool `json:"replay_paused"`
 	ReplayConflict bool `json:"replay_conflict"` // no WAL streams: replay waits for a query
-	// LowLimit is the setting that paused replay. Only root and PostgreSQL's user can read it.
+	// LowLimit is the setting that paused replay, or that is too low for a promotion. Only root and
+	// PostgreSQL's user can read it.
 	LowLimit string `json:"low_limit,omitempty"`
 
 	Upstream     string  `json:"upstream"` // host in primary_conninfo; empty if detached
