@@ -91,6 +91,35 @@ func TestLimitIsRaisedToTheNumberOfManagers(t *testing.T) {
 	must(t, a.Replication.EnsureSlots(ctx, "2", []string{"node-b", "node-c"}))
 }
 
+// The replay of DROP DATABASE waits for every session, however long. A session does not react while
+// its client reads nothing.
+func TestClientThatDoesNotReadBlocksReplay(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.9.23", "127.10.9.24")
+	a.sql(t, "create database scratch")
+	// The buffers of TCP would grow, and let the session continue once more.
+	reader, err := pgx.Connect(ctx, fmt.Sprintf("host=%s port=%d user=postgres", b.Config.SocketDir, b.Config.Port))
+	must(t, err)
+	defer reader.PgConn().Conn().Close()
+	reader.PgConn().Exec(t.Context(), "select repeat('x', 100000) from generate_series(1, 10000)")
+	waits := func(event string) func() bool {
+		return func() bool {
+			return b.query(t, "select count(*)::text from pg_stat_activity where wait_event = '"+event+"'") == "1"
+		}
+	}
+	waitFor(t, "the session waits for its client", waits("ClientWrite"))
+	a.sql(t, "drop database scratch")
+	waitFor(t, "replay waits for the session", waits("ProcSignalBarrier"))
+	end, err := b.Replication.Detach(ctx)
+	must(t, err)
+	if !b.Monitor.Observe(ctx).ReplayConflict {
+		t.Fatal("the observation does not show that a session blocks replay")
+	}
+	must(t, b.Replication.UnblockReplay(ctx, false))
+	waitFor(t, "replay continues", func() bool { return b.Monitor.Observe(ctx).Replayed >= end.LSN })
+}
+
 func TestObserveReportsWhatBlocksReplay(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)

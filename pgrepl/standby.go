@@ -220,8 +220,10 @@ const replayConflictTimeout = 100 * time.Millisecond
 
 const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote(wait => false))::text else 'done' end`
 
+// replayConflictSQL holds while replay waits for a session. DROP DATABASE waits at a barrier, which
+// a session does not pass while its client reads nothing.
 const replayConflictSQL = `exists (select from pg_stat_activity where backend_type = 'startup'
-	and (wait_event like 'RecoveryConflict%' or wait_event_type in ('BufferPin', 'Lock')))`
+	and (wait_event like 'RecoveryConflict%' or wait_event = 'ProcSignalBarrier' or wait_event_type in ('BufferPin', 'Lock')))`
 
 const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and ` + replayConflictSQL
 
