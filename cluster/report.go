@@ -91,6 +91,8 @@ type Report struct {
 	ElectedAt time.Time `json:"elected_at,omitzero"` // the time of that election
 	// ConsulOutdated is set while it ignores Consul's state, because it has seen a newer one.
 	ConsulOutdated bool `json:"consul_outdated,omitempty"`
+	// PromotionError says why its last promotion has failed, if that was a short time ago.
+	PromotionError string `json:"promotion_error,omitempty"`
 	// LockProblem says why a standby that streams could not take the leader lock now.
 	LockProblem string `json:"lock_problem,omitempty"`
 	// WatcherDown is set while consul-watcher's verdict is missing or stale.

@@ -76,6 +76,7 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 		r.Address = h.Address()
 	}
 	r.Undecided, r.ProgressIn = h.elector.whyUndecided(view), h.progress.epoch(view.Options(h.Node))
+	r.PromotionError = h.promoter.whyFailed()
 	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.problemOutsideMaintenance(h.AlwaysUnits))
 	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationMismatch() != ""
 	services := h.Services()

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -25,6 +26,8 @@ const (
 	// standbysTimeout is how long a promotion in sync_mode available waits for standbys. Then the
 	// node opens to clients without them.
 	standbysTimeout = 3 * time.Second
+	// reportFailureFor is how long a node reports why its promotion has failed.
+	reportFailureFor = 2 * time.Minute
 
 	// The next two avoid the driver's tick, so that the simulator's order never depends on chance.
 
@@ -43,6 +46,21 @@ type promoter struct {
 	lock  *leaderLock
 	sync  *syncSet
 	task  *task
+
+	failure atomic.Pointer[promotionFailure] // nil unless the last promotion has failed
+}
+
+type promotionFailure struct {
+	err error
+	at  time.Time
+}
+
+// whyFailed returns the error of the last promotion, if that is recent, or "".
+func (p *promoter) whyFailed() string {
+	if f := p.failure.Load(); f != nil && time.Since(f.at) < reportFailureFor {
+		return f.err.Error()
+	}
+	return ""
 }
 
 // start runs a promotion as the task.
@@ -54,6 +72,7 @@ func (p *promoter) start(ctx context.Context) {
 func (p *promoter) finish(err error) {
 	p.state.set(func(n *nodeState) { n.Promotion = cluster.TriOf(err == nil) })
 	if err != nil {
+		p.failure.Store(&promotionFailure{err, time.Now()})
 		p.Log.Error("promotion failed", "error", err)
 		p.task.backOff(retryAfter)
 	}
@@ -70,6 +89,7 @@ func (p *promoter) promote(ctx context.Context) error {
 	if close(ended); err != nil {
 		return fmt.Errorf("promote: %w", withCause(ctx, err))
 	}
+	p.failure.Store(nil)
 	// Until a checkpoint, pg_rewind on other nodes would see the old timeline in pg_control.
 	return withCause(ctx, p.Postgres.Checkpoint(ctx))
 }

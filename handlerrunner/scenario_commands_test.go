@@ -127,6 +127,13 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 		w.note("", "%s", why)
 		return nil
 	},
+	"show-promotion-error": func(w *world, h *host, _ []string) error {
+		why := h.handler.Report(context.Background()).PromotionError
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.note(h.name, "promotion error: %q", why)
+		return nil
+	},
 	"show-caught-up": func(w *world, h *host, _ []string) error {
 		caughtUp := connectivity.HasCaughtUp(h.handler.Summary(), h.handler.View().Sync)
 		w.mu.Lock()

@@ -316,3 +316,16 @@ func TestTheReasonSaysThatAStrictWinnerWaitsForAStandby(t *testing.T) {
 		}
 	}
 }
+
+// The alarm for no active node sends the operator to 'cluster status'.
+func TestReasonNamesFailedPromotions(t *testing.T) {
+	s := healthy()
+	s.View.Elected.Reason, s.Nodes[1].Report.PromotionError = "it has won", "all slots\nare in use"
+	if got := s.Reason(); got != "it has won" {
+		t.Errorf("got %q while a node is active", got)
+	}
+	s.View.Leader.Held, s.Nodes[0].Report = false, cluster.Report{}
+	if got := s.Reason(); got != "it has won; the last promotion of b has failed: all slots are in use" {
+		t.Errorf("got %q", got)
+	}
+}

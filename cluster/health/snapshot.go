@@ -125,13 +125,18 @@ func (s Snapshot) Undecided() string {
 }
 
 // Reason returns why the elected node has won, or why elections have no winner. It adds what keeps
-// a winner in sync_mode strict from opening.
+// a winner from opening: failed promotions, or the wait for a standby in sync_mode strict.
 func (s Snapshot) Reason() string {
 	winner := s.Node(s.View.Elected.Node)
 	reason := s.View.Elected.Reason
 	promoting := s.Active() == "" && winner.Report.State == cluster.Promoting
 	if promoting && s.View.SyncMode() == cluster.Strict && len(s.Standbys()) == 0 {
 		reason += "; with sync_mode=strict, " + winner.Name + " waits for a standby before it opens"
+	}
+	for _, n := range s.Nodes {
+		if n.Kind.HasDatabase() && n.Report.PromotionError != "" && s.Active() == "" {
+			reason += "; the last promotion of " + n.Name + " has failed: " + cluster.OneLine(n.Report.PromotionError)
+		}
 	}
 	return cmp.Or(s.Undecided(), reason)
 }
