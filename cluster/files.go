@@ -138,6 +138,7 @@ type Term struct {
 	Serving   bool   // it may serve clients now
 	Promoting bool   // it is about to serve the majority
 	Minority  bool   // it serves a minority partition
+	Undecided bool   // it has served one, and the cluster may still keep its database
 	Epoch     Epoch  // the latest in which it took the leader lock, or was cut off
 	Missing   bool   // there is no record: none was written yet, or it was deleted
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
 // Of two hosts, b serves as a minority while a is off. When a boots, the leader key still names it
@@ -44,6 +45,53 @@ func TestAFencedNodeThatTheLeaderKeyNamesDecidesNoConflict(t *testing.T) {
 			eventually(t, "a conflict copy", func() bool { return len(b.engine.Conflicts()) > 0 })
 			inSync(t, 2, a, b)
 			allHave(t, map[string]string{"x": "a day of work", "y": "new", filepath.Base(string(b.engine.Conflicts()[0].Path)): "to"}, a, b)
+		})
+	}
+}
+
+// Of two hosts, b serves as a minority while a is off. The leader key names a until b is elected,
+// and file-sync may see that election late. If b took its removals back then, a's old files would
+// return. A branch that git has packed meanwhile would go back to its commit from before the outage.
+func TestAMinoritysRemovalsFollowItsDatabase(t *testing.T) {
+	for name, kept := range map[string]bool{"kept": true, "given up": false} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.write("ref", "old")
+			a.sendTo(b)
+			a.stop()
+			b.stop()
+
+			var term atomic.Value
+			term.Store(cluster.Term{ID: "minority", Serving: true, Minority: true, Undecided: true, Epoch: 1})
+			b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+			b.opts.LateWrites = time.Minute
+			b.run()
+			b.sendTo()
+			b.write("packed", "new")
+			must(t, os.Remove(b.path("ref")))
+			b.sendTo()
+			enter := func(next cluster.Term) {
+				term.Store(next)
+				f := b.engine.folders[0]
+				f.applyRole()
+				var step replica.Step
+				if f.with(func(r *replica.Replica) { step = r.Decide("ref") }); step.Action != replica.Nothing || f.entry("ref").State != replica.Removing {
+					t.Fatalf("b takes its removal back in the term %+v", next)
+				}
+			}
+
+			enter(cluster.Term{ID: "minority", Undecided: true, Epoch: 1})
+			a.run()
+			has(t, "packed", "new", a)
+			if !kept {
+				term.Store(cluster.Term{ID: "minority", Epoch: 1})
+				allHave(t, map[string]string{"packed": "new", "ref": "old"}, a, b)
+				return
+			}
+			enter(cluster.Term{ID: "2", Promoting: true, Epoch: 2})
+			enter(cluster.Term{ID: "2", Serving: true, Epoch: 2})
+			st.activate("b", 2)
+			allHave(t, map[string]string{"packed": "new"}, a, b)
 		})
 	}
 }

@@ -299,7 +299,7 @@ func (l latch) Unlock() { <-l }
 
 // ReadTerm reads from a state file when the application may have written files on its node. If the
 // file cannot be read, the node counts as serving, so that no upload is reverted.
-func ReadTerm(stateFile string) cluster.Term {
+func ReadTerm(stateFile, node string) cluster.Term {
 	s, err := statefile.Read[savedState](stateFile)
 	if err != nil {
 		missing := errors.Is(err, fs.ErrNotExist)
@@ -309,6 +309,7 @@ func ReadTerm(stateFile string) cluster.Term {
 	if s.Minority != nil {
 		term.Epoch = max(term.Epoch, s.Minority.Epoch)
 	}
+	term.Undecided = s.undecidedMinority(node) != nil
 	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Paused
 	if s.LockEpoch > 0 || s.MinorityTimeline > 0 {
 		term.ID = fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)

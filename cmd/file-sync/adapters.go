@@ -30,7 +30,7 @@ func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
 		Certificate: h.Certs.Pair, CAs: h.Certs.Pool, StateDir: h.Layout.FileSync(),
 		BootFile: h.Layout.BootID(), Ownership: mayChown(), Logger: h.Log,
 		Runner: h.Record.Node.Kind == cluster.Runner,
-		Term:   func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler()) },
+		Term:   func() cluster.Term { return handlerrunner.ReadTerm(h.Layout.Handler(), h.Record.Node.Name) },
 		Record: func(epoch cluster.Epoch, message string) { journal.Write(cluster.EventFiles, epoch, message, nil) },
 
 		StartsCluster: h.Record.Command == "start" && !h.Record.Member,

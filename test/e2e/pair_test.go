@@ -31,15 +31,21 @@ func TestPair(t *testing.T) {
 }
 
 // oneOfTwoDies kills the active node of two, so that Consul loses its quorum. The other node still
-// takes over, and stays active when the dead one returns.
+// takes over, and stays active when the dead one returns. The file that it has renamed meanwhile
+// does not get its old name back.
 func oneOfTwoDies(t *testing.T, g *testCluster) {
 	before := g.waitHealthy(t, "node1", 3)
 	dies, stays := before.Active, before.Standbys()[0]
+	g.writeFile(t, dies, "unread", "mail")
+	g.waitForFile(t, "unread", "mail", stays)
 	after := g.underWrites(t, func() {
 		g.mustDev(t, "kill", dies)
 		g.waitServesMinority(t, stays)
 		expect(t, g.cluster(t, stays, "nodes", "list"), 0, "AT RISK: writes on "+stays)
 		g.waitWritable(t, stays)
+		if err := os.Rename(g.filePath(t, stays, "unread"), g.filePath(t, stays, "read")); err != nil {
+			t.Fatal(err)
+		}
 		// A power cut soon after a join leaves this file empty.
 		keyring := filepath.Join(g.dir, dies, "var/lib/understudy/consul/serf/local.keyring")
 		if err := os.Truncate(keyring, 0); err != nil {
@@ -51,6 +57,13 @@ func oneOfTwoDies(t *testing.T, g *testCluster) {
 	if after.Active != stays || after.Epoch != before.Epoch+1 {
 		t.Errorf("unexpected active node or epoch:\nbefore %+v\nafter  %+v", before, after)
 	}
+	g.waitForFile(t, "read", "mail", dies)
+	eventually(t, "the old name is gone on "+dies, func() error {
+		if _, err := os.Lstat(g.filePath(t, dies, "unread")); !os.IsNotExist(err) {
+			return errors.New("it still exists")
+		}
+		return nil
+	})
 }
 
 // standbyOfTwoDies kills the standby of two. When it returns, it must not elect itself, although it
