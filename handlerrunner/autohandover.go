@@ -69,7 +69,8 @@ func (a *autoHandOver) watchPreferred(ctx context.Context) {
 func (a *autoHandOver) failBackIfDue(ctx context.Context, view cluster.View, preferred string, past election.Failback) election.Failback {
 	delay := view.Options("").Stretch(failbackAfter)
 	elected := view.Elected.Node == preferred
-	possible := !elected && !view.Paused() && view.Maintenance() == nil &&
+	held := len(a.Files().Held) > 0 // a hand-over would undo that removal
+	possible := !elected && !held && !view.Paused() && view.Maintenance() == nil &&
 		a.lock.mode() == cluster.MajorityMode && a.isHealthy(ctx, view, preferred)
 	next, due := past.Next(time.Now(), elected, possible, delay)
 	if !due {

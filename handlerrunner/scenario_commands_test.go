@@ -357,6 +357,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"unmount":      func(_ *world, h *host, _ []string) error { h.unmounted.Store(true); return nil },
 	"fill-folder":  func(_ *world, h *host, _ []string) error { h.folderFull.Store(true); return nil },
 	"no-file-sync": func(_ *world, h *host, _ []string) error { h.noFileSync.Store(true); return nil },
+	"hold-removal": func(_ *world, h *host, args []string) error { h.holds.Store(args[0] == "on"); return nil },
 	"lack-file":    func(_ *world, h *host, _ []string) error { h.lacksFiles.Add(1); return nil },
 	"lack-backlog": func(_ *world, h *host, _ []string) error {
 		h.lacksFiles.Store(100_000)

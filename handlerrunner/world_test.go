@@ -96,6 +96,7 @@ type host struct {
 	unmounted  atomic.Bool // its folder
 	folderFull atomic.Bool
 	noFileSync atomic.Bool
+	holds      atomic.Bool // a mass removal
 	lacksFiles atomic.Int32
 	filesAgeMs atomic.Int64 // of the oldest one that it lacks
 	snapshot   diskSnapshot
@@ -396,7 +397,11 @@ func (h *host) files() cluster.FilesReport {
 		return cluster.FilesReport{At: time.Now(), Complete: cluster.No, Broken: true, Problem: "the marker is missing", Peers: peers}
 	}
 	lacks := cluster.FilesLag{Changes: int(h.lacksFiles.Load()), AgeMs: h.filesAgeMs.Load()}
-	return cluster.FilesReport{At: time.Now(), Complete: cluster.TriOf(lacks.Changes == 0), Lacks: lacks}
+	report := cluster.FilesReport{At: time.Now(), Complete: cluster.TriOf(lacks.Changes == 0), Lacks: lacks}
+	if h.holds.Load() {
+		report.Held = []cluster.FilePath{"/data"}
+	}
+	return report
 }
 
 // filesArrive stands for file-sync, which has a simulator of its own.
