@@ -294,6 +294,20 @@ func TestAReportIsLimited(t *testing.T) {
 	}
 }
 
+// Go reads a zone of 24 hours, but cannot write it. Output in JSON would fail for all nodes.
+func TestAReportWithAnInvalidTimeIsRefused(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte(`{"since": "2027-01-01T00:00:00+24:00"}`))
+	}))
+	defer server.Close()
+	client := api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	port := server.Listener.Addr().(*net.TCPAddr).Port
+	r, err := client.Report(t.Context(), cluster.Node{Name: "r1", Kind: cluster.Runner, Address: "127.0.0.1", Ports: cluster.Ports{API: port}})
+	if err == nil || !r.Since.IsZero() {
+		t.Errorf("got %v, %v", r.Since, err)
+	}
+}
+
 // An error is printed on an operator's terminal, and a runner chooses its own status line.
 func TestAStatusLineIsNotPrinted(t *testing.T) {
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -116,8 +116,14 @@ func (c *Client) Probe(ctx context.Context, n cluster.Node) (reached []string, u
 
 // Report returns the node's report of its own state.
 func (c *Client) Report(ctx context.Context, n cluster.Node) (r cluster.Report, err error) {
-	err = c.call(ctx, http.MethodGet, n, "node", nil, &r)
-	return r, err
+	if err = c.call(ctx, http.MethodGet, n, "node", nil, &r); err != nil || n.Kind == cluster.Manager {
+		return r, err
+	}
+	// Package json reads times that it cannot write. One would break the output for all nodes.
+	if err := json.NewEncoder(io.Discard).Encode(r); err != nil {
+		return cluster.Report{}, fmt.Errorf("the report of %s is invalid: %w", n.Name, err)
+	}
+	return r, nil
 }
 
 // Detach asks the node to promise the epoch, stop receiving WAL and return its final position.
