@@ -136,6 +136,9 @@ func Ask(ctx context.Context, socket, name string) (ok bool, output string, err 
 		return false, "", cause(err)
 	}
 	defer resp.Body.Close()
+	if resp.StatusCode == http.StatusSwitchingProtocols { // ctx would not end a read of that body
+		return false, "", errors.New("the helper has switched protocols")
+	}
 	text, err := io.ReadAll(io.LimitReader(resp.Body, maxOutput))
 	return err == nil && resp.StatusCode == http.StatusOK, string(text), err
 }

@@ -75,6 +75,26 @@ func serve(t *testing.T, script, text string) string {
 	return socket
 }
 
+// After the status 101, the body is the bare connection, and no context ends a read of it.
+func TestASwitchOfProtocolsIsAnError(t *testing.T) {
+	socket := filepath.Join(t.TempDir(), "commands")
+	l, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := &httptest.Server{Listener: l, Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if conn, _, err := http.NewResponseController(w).Hijack(); err == nil {
+			defer conn.Close()
+			_, _ = conn.Write([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: none\r\n\r\nread"))
+		}
+	})}}
+	server.Start()
+	defer server.Close()
+	if _, output, err := Ask(t.Context(), socket, "it"); err == nil {
+		t.Errorf("Ask has read %q from the bare connection", output)
+	}
+}
+
 func TestCommands(t *testing.T) {
 	for _, c := range []struct {
 		name, script, text string
