@@ -106,6 +106,7 @@ func (r *Repository) find(ctx context.Context, at time.Time, reg *registry.Clien
 	p.Consistent = backups.LastConsistent(files, p.Database.Backups, p.Branch, at)
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
 	if err == nil && p.Database.SegmentSize != 0 {
+		p.Base = p.Branch.AvoidDamage(p.Base, p.Database.Backups, archive)
 		p.Before.InGap = p.Branch.IsInGap(p.Before, p.Database.Backups, archive)
 		p.After.InGap = p.Branch.IsInGap(p.After, p.Database.Backups, archive)
 		p.gap, _ = p.gapIn(archive)

@@ -79,23 +79,25 @@ func TestOldBackupsExpireOnlyWhenTheNewOneIsUsable(t *testing.T) {
 	}
 }
 
-// pgBackRest only warns of a damaged page. The last backup with a good copy of it would expire.
+// pgBackRest only warns of a damaged page. The last backup with a good copy of it would expire, and
+// a restore would copy the damage to every node.
 func TestDamagedPagesAreReportedAndKeepOldBackups(t *testing.T) {
 	t.Parallel()
 	n, ctx := newActiveNode(t, "127.71.5.31", pgtest.DataChecksums), t.Context()
 	go n.answerWAL(ctx)
 	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
-	n.execute(t, "create table orders as select generate_series(1, 1000) id")
+	n.execute(t, "select pg_create_physical_replication_slot('keep', true)")
+	n.execute(t, "create table t as select 'row' x")
 	n.execute(t, "alter function pg_catalog.clock_timestamp rename to real_time")
 	n.execute(t, "create function pg_catalog.clock_timestamp() returns timestamptz return real_time() - interval '20 days'")
 	n.repo.saveDatabase(t)
 	good := n.repo.mustList(t).Database.Backups[0].ID
 
 	var table string
-	must(t, n.conn.QueryRow(ctx, "select pg_relation_filepath('orders')").Scan(&table))
+	must(t, n.conn.QueryRow(ctx, "select pg_relation_filepath('t')").Scan(&table))
 	file, err := os.OpenFile(filepath.Join(n.db.DataDir, table), os.O_WRONLY, 0)
 	must(t, err)
-	_, err = file.WriteAt([]byte("damage"), 8000)
+	_, err = file.WriteAt([]byte("damage"), 4000)
 	must(t, errors.Join(err, file.Close()))
 	n.repo.saveDatabase(t) // this one alone would cover keep_days
 	n.execute(t, "create or replace function pg_catalog.clock_timestamp() returns timestamptz return real_time()")
@@ -113,7 +115,11 @@ func TestDamagedPagesAreReportedAndKeepOldBackups(t *testing.T) {
 			t.Fatalf("%s: damage is reported on %q; the oldest backup is %s, want %s", kind, damagedOn, oldest, good)
 		}
 	}
-	n.execute(t, "drop table orders")
+	n.archiveAll(t)
+	if rows, err := n.restoreRows(t, time.Now()); rows != "row" || err != nil {
+		t.Errorf("a restore has the rows %q: %v", rows, err)
+	}
+	n.execute(t, "drop table t")
 	if damagedOn, oldest := backUp(1); damagedOn != "" || oldest == good {
 		t.Errorf("after the repair, damage is reported on %q, and the oldest backup is %s", damagedOn, oldest)
 	}

@@ -179,6 +179,9 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 		fmt.Fprintln(w, "Lost:      every commit after the end of the WAL archive")
 	}
 	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), formatTime(p.Base.Ended))
+	if p.Base.DamagedPages {
+		fmt.Fprintln(w, "           This backup has DAMAGED pages, and no backup without damage reaches that time.")
+	}
 	fmt.Fprintf(w, "Files:     %s to bring back or replace, %s to remove\n", count(p.Changes.Write), count(p.Changes.Remove))
 	if n := len(p.Changes.Stay); n > 0 {
 		fmt.Fprintf(w, "           The restore leaves %s in place that the backup lacks, written before that time.\n", cluster.Plural(n, "file"))

@@ -56,3 +56,12 @@ func TestPlanPromisesNoArchivingOfADiscardedTimeline(t *testing.T) {
 		t.Errorf("the plan does not say that commits are missing:\n%s", &out)
 	}
 }
+
+func TestPlanWarnsOfDamagedPages(t *testing.T) {
+	var p restore.Plan
+	p.Base.DamagedPages = true
+	var out strings.Builder
+	if printPlan(&out, p, true); !strings.Contains(out.String(), "DAMAGED pages") {
+		t.Errorf("the plan does not warn:\n%s", &out)
+	}
+}

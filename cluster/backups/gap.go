@@ -60,3 +60,16 @@ func (b Branch) IsInGap(f FileBackup, bases []BaseBackup, archive []Segment) boo
 	_, end, found := b.FirstGap(archive, base.Start)
 	return err == nil && found && f.Position.LSN > end && b.History.Contains(b.Timeline, f.Position)
 }
+
+// AvoidDamage returns the newest backup without damaged pages whose WAL leads through base, or else
+// base itself. Replay does not repeat the damage, which came from a disk.
+func (b Branch) AvoidDamage(base BaseBackup, bases []BaseBackup, archive []Segment) BaseBackup {
+	if !base.DamagedPages {
+		return base
+	}
+	good, err := BaseFor(slices.DeleteFunc(slices.Clone(bases), func(x BaseBackup) bool { return x.DamagedPages }), b, base.Ended)
+	if _, end, hasGap := b.FirstGap(archive, good.Start); err != nil || hasGap && end < base.Stop.LSN {
+		return base
+	}
+	return good
+}

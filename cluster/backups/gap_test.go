@@ -57,3 +57,25 @@ func TestGapAfter(t *testing.T) {
 		t.Error("a gap lasts from its first byte until the next base backup")
 	}
 }
+
+func TestAvoidDamage(t *testing.T) {
+	backup := func(id string, start wal.LSN) BaseBackup {
+		return BaseBackup{ID: id, Ended: time.Unix(int64(start), 0), Start: start, Stop: wal.Position{Timeline: 2, LSN: start + 1}, DamagedPages: id == "damaged"}
+	}
+	good, damaged, later := backup("good", 17), backup("damaged", 49), backup("later", 81)
+	whole := []Segment{{2, 16, 16}, {2, 32, 16}, {2, 48, 16}}
+	for name, c := range map[string]struct {
+		bases   []BaseBackup
+		archive []Segment
+		want    string
+	}{
+		"no gap":          {[]BaseBackup{good, damaged}, whole, "good"},
+		"a gap between":   {[]BaseBackup{good, damaged}, []Segment{{2, 16, 16}, {2, 48, 16}}, "damaged"},
+		"a gap after":     {[]BaseBackup{good, damaged, later}, append(whole, Segment{2, 80, 16}), "good"},
+		"no earlier good": {[]BaseBackup{damaged, later}, whole, "damaged"},
+	} {
+		if got := (Branch{Timeline: 2}).AvoidDamage(damaged, c.bases, c.archive); got.ID != c.want {
+			t.Errorf("%s: got the backup %q, want %q", name, got.ID, c.want)
+		}
+	}
+}
