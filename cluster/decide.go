@@ -61,7 +61,7 @@ func (o Observation) detail() string {
 		causes = append(causes, outsideUnit)
 	}
 	if o.NeedsRestart {
-		causes = append(causes, "PostgreSQL must restart, for an upgrade, a missing socket or the limits of the former primary")
+		causes = append(causes, "PostgreSQL must restart, for an upgrade, a missing socket or a limit that is too low")
 	}
 	if o.Promotion == No {
 		causes = append(causes, "the promotion has failed")
@@ -107,7 +107,7 @@ func steadyState(o Observation) ([]Action, string) {
 	case o.State == Rejoining:
 		return []Action{StopLeaderUnits}, "waiting for an active node to rewind or clone from"
 	case o.NeedsRestart && !o.Paused:
-		return []Action{Fence, StartPostgres}, "restarting PostgreSQL, for an upgrade, a missing socket or the limits of the primary"
+		return []Action{Fence, StartPostgres}, "restarting PostgreSQL, for an upgrade, a missing socket or a limit that is too low"
 	}
 	do := []Action{StopLeaderUnits, StartAlwaysUnits}
 	mayStart := o.Complete == Yes && (!o.Paused || o.State != Standby)
