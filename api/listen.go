@@ -160,10 +160,11 @@ func newErrorLog(log *slog.Logger) errorLog {
 }
 
 func (e errorLog) Write(line []byte) (int, error) {
-	if text := strings.TrimSpace(string(line)); strings.Contains(text, "TLS handshake error") {
-		e.handshakes.Info(text)
-	} else {
+	switch text := strings.TrimSpace(string(line)); {
+	case !strings.Contains(text, "TLS handshake error"):
 		e.others.Error(text)
+	case !strings.HasSuffix(text, ": EOF"): // the monitors connect and hang up, to try the port
+		e.handshakes.Info(text)
 	}
 	return len(line), nil
 }

@@ -18,6 +18,9 @@ type Vitals struct {
 	// ConfigProblem says why the daemons could not load understudy.yaml now, such as "is invalid".
 	ConfigProblem string `json:"config_problem,omitempty"`
 
+	// ClosedPorts has the ports of other voters that accept no new connection, as host:port.
+	ClosedPorts []string `json:"closed_ports,omitempty"`
+
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`
 	CertExpires time.Time `json:"cert_expires,omitzero"`

@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/cluster/health"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/monitor/dashboard"
 	"github.com/understudy-ha/understudy/monitor/remote"
@@ -70,6 +71,8 @@ func Run(ctx context.Context, host *node.Host) error {
 		group.Go(func() error { run(ctx); return nil })
 	}
 	group.Go(func() error { m.vitals.watchBackups(ctx, reg); return nil })
+	snapshot := func() health.Snapshot { s, _, _ := m.observer.snapshot(); return s }
+	group.Go(func() error { m.vitals.watchPorts(ctx, snapshot); return nil })
 	group.Go(func() error { return m.serveSocket(ctx) })
 	group.Go(func() error { return m.serveDashboard(ctx) })
 	return group.Wait()

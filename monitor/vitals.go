@@ -30,6 +30,8 @@ type vitals struct {
 
 	probes  []*diskProbe
 	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
+
+	closedPorts atomic.Pointer[[]string] // set by watchPorts
 }
 
 // publish writes the vitals when they are due, or when the monitor's own state has changed.
@@ -43,6 +45,9 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load())}
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
+	}
+	if closed := v.closedPorts.Load(); closed != nil {
+		v.last.ClosedPorts = *closed
 	}
 	if certs, err := v.host.Certs.Info(); err == nil {
 		v.last.CertExpires, v.last.CAExpires = certs.Own.NotAfter, certs.CAs[0].NotAfter

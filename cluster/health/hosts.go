@@ -123,6 +123,10 @@ func (j *judge) daemons(n Node) {
 		j.add(Daemon, n.Name, Warning, "Check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts, and 'journalctl -u understudy-consul' there.",
 			"%s cannot read Consul, so the next failover may fail", n.Name).addCauses("consul")
 	}
+	if closed := limitList(n.Report.Vitals.ClosedPorts); len(closed) > 0 {
+		j.add(Daemon, n.Name, Warning, "Check the firewalls between these hosts; see docs/reference/ports.md.",
+			"%s cannot open new connections to %s, so the next failover may fail", n.Name, strings.Join(closed, ", ")).addCauses("ports")
+	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
 		about := ""
 		if n.Kind == cluster.Runner { // it must not raise or hide the cluster's alarm

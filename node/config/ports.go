@@ -30,6 +30,12 @@ const (
 	PortSyncthing    = "Syncthing"
 )
 
+// The fixed ports on which Consul's agents reach each other.
+const (
+	ConsulServerPort = 8300
+	ConsulGossipPort = 8301
+)
+
 // Ports returns the ports on which a member listens, not counting those of the application.
 func (c Config) Ports() []Port {
 	at := func(p Port, number int) Port {
@@ -41,8 +47,8 @@ func (c Config) Ports() []Port {
 		{Of: PortStatus, Number: c.StatusPort(), listen: c.Status.Listen},
 		{Of: PortAPI, Number: c.APIPort(), listen: c.API.Listen},
 		{Of: PortDashboard, Number: c.DashboardPort(), listen: c.Dashboard.Listen},
-		at(Port{Of: PortConsulServer}, 8300),
-		at(Port{Of: PortConsulGossip, UDP: true}, 8301),
+		at(Port{Of: PortConsulServer}, ConsulServerPort),
+		at(Port{Of: PortConsulGossip, UDP: true}, ConsulGossipPort),
 		at(Port{Of: PortConsulAPI, Local: true}, 8500),
 		at(Port{Of: PortConsulDNS, Local: true, UDP: true}, 8600),
 		at(Port{Of: PortSyncthing}, FileSyncPort),
