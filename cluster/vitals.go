@@ -20,6 +20,8 @@ type Vitals struct {
 
 	// ClosedPorts has the ports of other voters that accept no new connection, as host:port.
 	ClosedPorts []string `json:"closed_ports,omitempty"`
+	// UnitsRefused is true if systemd or polkit does not let the daemons control units.
+	UnitsRefused bool `json:"units_refused,omitempty"`
 
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`

@@ -73,6 +73,7 @@ func Run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { m.vitals.watchBackups(ctx, reg); return nil })
 	snapshot := func() health.Snapshot { s, _, _ := m.observer.snapshot(); return s }
 	group.Go(func() error { m.vitals.watchPorts(ctx, snapshot); return nil })
+	group.Go(func() error { m.vitals.watchPolkit(ctx, tryEvery, host.Units().ResetFailed); return nil })
 	group.Go(func() error { return m.serveSocket(ctx) })
 	group.Go(func() error { return m.serveDashboard(ctx) })
 	return group.Wait()

@@ -31,7 +31,8 @@ type vitals struct {
 	probes  []*diskProbe
 	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
 
-	closedPorts atomic.Pointer[[]string] // set by watchPorts
+	closedPorts  atomic.Pointer[[]string] // set by watchPorts
+	unitsRefused atomic.Bool              // set by watchPolkit
 }
 
 // publish writes the vitals when they are due, or when the monitor's own state has changed.
@@ -42,7 +43,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
 		ConfigProblem: v.configProblem(), StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
-		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load())}
+		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load()}
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}

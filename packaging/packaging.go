@@ -22,6 +22,9 @@ var Setup string
 // have put in the host's paths. The package does not install it.
 const PostgresDropIn = "postgresql@15-main.service.d/understudy.conf"
 
+// MonitorUnit is the unit of the monitor.
+const MonitorUnit = "understudy-monitor.service"
+
 // Daemons returns understudy's own units, in the order in which a joining host starts them.
 func Daemons() []string {
 	return []string{
@@ -34,7 +37,7 @@ func Daemons() []string {
 		"understudy-address-keeper.service",
 		"understudy-backup-runner.service",
 		"understudy-job-runner.service",
-		"understudy-monitor.service",
+		MonitorUnit,
 		"understudy-handler-runner.service",
 	}
 }

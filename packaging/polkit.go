@@ -18,6 +18,7 @@ func PolkitRule(units, stopOnly, configured []string) (string, error) {
 		may[u] = []string{"stop"}
 	}
 	may["understudy-consul.service"] = []string{"start", "stop"}
+	may[MonitorUnit] = []string{"stop", "reset-failed"} // the monitor tries this rule with a reset
 	for _, u := range stopOnly {
 		may[u] = []string{"stop", "kill"}
 	}

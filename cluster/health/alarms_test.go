@@ -92,6 +92,7 @@ var alarmCases = []struct {
 	{"critical certificate", func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now }},
 	{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ClosedPorts = []string{"10.0.0.3:8009"} }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.UnitsRefused = true }},
 	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
 	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},

@@ -127,6 +127,11 @@ func (j *judge) daemons(n Node) {
 		j.add(Daemon, n.Name, Warning, "Check the firewalls between these hosts; see docs/reference/ports.md.",
 			"%s cannot open new connections to %s, so the next failover may fail", n.Name, strings.Join(closed, ", ")).addCauses("ports")
 	}
+	if n.Report.Vitals.UnitsRefused {
+		j.add(Daemon, n.Name, Warning, "Run 'understudy install-permissions' there, and see 'systemctl status polkit'. "+
+			"Make configuration management keep /etc/polkit-1/rules.d/50-understudy.rules.",
+			"the daemons on %s cannot start or stop units, so a failover would not move the leader units", n.Name).addCauses("polkit")
+	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
 		about := ""
 		if n.Kind == cluster.Runner { // it must not raise or hide the cluster's alarm
