@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/netip"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -166,7 +167,8 @@ func judgeLandlock(h *node.Host, hasLandlock bool) []finding {
 	}}
 }
 
-// checkDependencies returns advice for each unit of the application that starts PostgreSQL.
+// checkDependencies returns advice for each unit of the application that starts PostgreSQL, and for
+// each leader unit that runs Docker.
 func checkDependencies(ctx context.Context, h *node.Host) (findings []finding) {
 	if !h.Record.Node.Kind.HasDatabase() {
 		return nil
@@ -175,8 +177,23 @@ func checkDependencies(ctx context.Context, h *node.Host) (findings []finding) {
 	for _, unit := range h.Config.Services.Units() {
 		d, _ := units.Definition(ctx, unit) // CheckUnits reports an error
 		findings = append(findings, judgeDependencies(unit, d.Wants, h.Config.Postgres.Unit)...)
+		if slices.Contains(h.Config.Services.Leader, unit) {
+			findings = append(findings, judgeDocker(unit, d.Command)...)
+		}
 	}
 	return findings
+}
+
+// judgeDocker returns advice for a leader unit whose containers Docker may start by itself.
+func judgeDocker(unit string, argv []string) []finding {
+	if !slices.ContainsFunc(argv, func(word string) bool { return strings.TrimSuffix(filepath.Base(word), "-compose") == "docker" }) {
+		return nil
+	}
+	return []finding{{
+		Result: "advice",
+		Text:   "the leader unit " + unit + " runs Docker. After a crash, a container with a restart policy runs on a standby too, unnoticed",
+		Remedy: `Give its containers no restart policy; see "Containers" in docs/guides/services.md.`,
+	}}
 }
 
 // judgeDependencies also looks for Debian's postgresql.service, which starts every server.

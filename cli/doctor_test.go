@@ -83,6 +83,17 @@ func TestDoctorNamesRemovedServers(t *testing.T) {
 	}
 }
 
+func TestDoctorNamesLeaderUnitsThatRunDocker(t *testing.T) {
+	for command, findings := range map[string]int{
+		"/usr/bin/docker compose up -d": 1, "/usr/local/bin/docker-compose up": 1, "/usr/bin/env docker start -a shop": 1,
+		"/opt/shop/worker": 0, "": 0,
+	} {
+		if got := judgeDocker("worker.service", strings.Fields(command)); len(got) != findings {
+			t.Errorf("%q: got %+v, want %d findings", command, got, findings)
+		}
+	}
+}
+
 func TestDoctorNamesUnitsThatStartPostgres(t *testing.T) {
 	for wanted, findings := range map[string]int{"postgresql.service": 1, "postgresql@15-main.service": 1, "postgresql@15-other.service": 0} {
 		if got := judgeDependencies("web.service", []string{"sysinit.target", wanted}, "postgresql@15-main"); len(got) != findings {
