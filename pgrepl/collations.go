@@ -45,9 +45,13 @@ func (m *Monitor) CheckCollations(ctx context.Context) (string, error) {
 		var pgErr *pgconn.PgError
 		refused := errors.As(err, new(*pgconn.ConnectError)) && errors.As(err, &pgErr)
 		switch {
-		case refused && pgErr.Code == "XX000": // PostgreSQL has no code for a missing locale
-			return fmt.Sprintf("database %s refuses all sessions here. Install its locale on this host, and restart PostgreSQL. PostgreSQL says: %s",
-				d.name, strings.TrimRight(pgErr.Message+". "+pgErr.Detail, ". ")), nil
+		case refused && pgErr.Code == "XX000": // a missing locale, a full disk or a damaged file
+			remedy := "Check this host's disk"
+			if pgErr.Routine == "CheckMyDatabase" || strings.Contains(pgErr.File, "locale") { // unlike the message, never translated
+				remedy = "Install its locale on this host, and restart PostgreSQL"
+			}
+			return fmt.Sprintf("database %s refuses all sessions here. %s. PostgreSQL says: %s",
+				d.name, remedy, strings.TrimRight(pgErr.Message+". "+pgErr.Detail, ". ")), nil
 		case refused && (pgErr.Code == "3D000" || pgErr.Code == "55000"): // dropped, invalid or closed, on all nodes
 		case err != nil:
 			errs = append(errs, fmt.Errorf("check the collations of database %s: %w", d.name, err))

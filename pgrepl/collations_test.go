@@ -25,12 +25,21 @@ func TestCheckCollationsFindsMissingLocale(t *testing.T) {
 
 	must(t, os.Rename(locales+"/xx_XX.UTF-8", locales+"/gone"))
 	got, err := n.Monitor.CheckCollations(ctxOf(t))
-	if err != nil || !strings.Contains(got, "database shop") || !strings.Contains(got, "xx_XX.UTF-8") || strings.Contains(got, "invalid") {
+	if err != nil || !strings.Contains(got, "database shop") || !strings.Contains(got, "xx_XX.UTF-8") || strings.Contains(got, "invalid") ||
+		!strings.Contains(got, "Install its locale") {
 		t.Errorf("without the locale: got %q, %v", got, err)
 	}
 	must(t, os.Rename(locales+"/gone", locales+"/xx_XX.UTF-8"))
 	if got, err := n.Monitor.CheckCollations(ctxOf(t)); got != "" || err != nil {
 		t.Errorf("with the locale: got %q, %v", got, err)
+	}
+
+	// A damaged file has the same error code, and so has a full disk. No locale cures those.
+	n.sql(t, "create database damaged oid 50000")
+	must(t, os.WriteFile(n.Instance.DataDir+"/base/50000/pg_filenode.map", make([]byte, 1024), 0o600))
+	got, err = n.Monitor.CheckCollations(ctxOf(t))
+	if err != nil || !strings.Contains(got, "database damaged") || !strings.Contains(got, "pg_filenode.map") || strings.Contains(got, "locale") {
+		t.Errorf("with a damaged file: got %q, %v", got, err)
 	}
 }
 
