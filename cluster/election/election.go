@@ -191,7 +191,7 @@ func chooseFurthest(b Ballot) Outcome {
 	if top := v.valid[0]; b.isBelowFloor(top) {
 		advice := "Start a node that has them"
 		if b.View.Sync.Enough(v.counted) { // one of these nodes once had them
-			advice = "Was its disk reverted to a snapshot?"
+			advice = "Is the wrong disk mounted, or was it reverted to a snapshot?"
 		}
 		return v.undecided(fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %s has only %s. %s",
 			b.View.Sync.FloorOf(top.Node), top.Node, top.Position, advice))
@@ -348,7 +348,7 @@ func ineligibleReason(b Ballot, a Answer) string {
 	case b.View.Options(a.Node).Bool("no_failover"):
 		return "it has no_failover set"
 	case a.Node == b.View.Sync.Active && b.isBelowFloor(a) && !b.Forced:
-		return "it lacks WAL that it has written itself. Was it reverted to a snapshot?"
+		return "it lacks WAL that it has written itself. Is the wrong disk mounted, or was it reverted to a snapshot?"
 	case b.View.Paused() && a.Node != cmp.Or(b.Target, b.View.Elected.Node):
 		return "the cluster is paused"
 	case slices.Contains(b.Exclude, a.Node):
@@ -409,7 +409,7 @@ func (b Ballot) missingCommitsReason(answered []string) string {
 	s := b.View.Sync
 	if s.Enough(answered) && b.allMissedFloor(answered) {
 		return fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %v left it earlier. "+
-			"Was its disk reverted to a snapshot?", s.Floor, answered)
+			"Is the wrong disk mounted, or was it reverted to a snapshot?", s.Floor, answered)
 	}
 	if s.K == 0 && slices.ContainsFunc(b.Answers, func(a Answer) bool { return a.Node == s.Active }) {
 		return fmt.Sprintf("only %s is known to hold every acknowledged commit, and its answer does not count", s.Active)

@@ -188,7 +188,7 @@ var elections = map[string]struct {
 	"an empty sync set: its active node has gone back in time": {func(b *Ballot) {
 		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Floor: wal.Position{Timeline: 1}, Written: 8200}
 		b.Answers = []Answer{answerAt("a", 8000)}
-	}, "", "reverted to a snapshot"},
+	}, "", "Is the wrong disk mounted, or was it reverted to a snapshot"},
 	"an empty sync set: its active node has crashed within a record": {func(b *Ballot) {
 		b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "a", Floor: wal.Position{Timeline: 1}, Written: 8192}
 		b.Answers = []Answer{answerAt("a", 8000)}
