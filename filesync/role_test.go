@@ -51,7 +51,7 @@ func TestAFencedNodeThatTheLeaderKeyNamesDecidesNoConflict(t *testing.T) {
 
 // Of two hosts, b serves as a minority while a is off. The leader key names a until b is elected,
 // and file-sync may see that election late. If b took its removals back then, a's old files would
-// return. A branch that git has packed meanwhile would go back to its commit from before the outage.
+// return. A branch that git has packed meanwhile would lose the commits of the outage.
 func TestAMinoritysRemovalsFollowItsDatabase(t *testing.T) {
 	for name, kept := range map[string]bool{"kept": true, "given up": false} {
 		t.Run(name, func(t *testing.T) {
