@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net/netip"
-	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -19,6 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/watcher"
 )
 
@@ -178,15 +178,16 @@ func checkDependencies(ctx context.Context, h *node.Host) (findings []finding) {
 		d, _ := units.Definition(ctx, unit) // CheckUnits reports an error
 		findings = append(findings, judgeDependencies(unit, d.Wants, h.Config.Postgres.Unit)...)
 		if slices.Contains(h.Config.Services.Leader, unit) {
-			findings = append(findings, judgeDocker(unit, d.Command)...)
+			findings = append(findings, judgeDocker(unit, d)...)
 		}
 	}
 	return findings
 }
 
 // judgeDocker returns advice for a leader unit whose containers Docker may start by itself.
-func judgeDocker(unit string, argv []string) []finding {
-	if !slices.ContainsFunc(argv, func(word string) bool { return strings.TrimSuffix(filepath.Base(word), "-compose") == "docker" }) {
+// CheckUnits sees only the containers that exist, and a standby may have none.
+func judgeDocker(unit string, d services.Definition) []finding {
+	if !d.RunsDocker() {
 		return nil
 	}
 	return []finding{{

@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/services"
 )
 
 func TestDoctorJudgesPings(t *testing.T) {
@@ -88,7 +89,7 @@ func TestDoctorNamesLeaderUnitsThatRunDocker(t *testing.T) {
 		"/usr/bin/docker compose up -d": 1, "/usr/local/bin/docker-compose up": 1, "/usr/bin/env docker start -a shop": 1,
 		"/opt/shop/worker": 0, "": 0,
 	} {
-		if got := judgeDocker("worker.service", strings.Fields(command)); len(got) != findings {
+		if got := judgeDocker("worker.service", services.Definition{Command: strings.Fields(command)}); len(got) != findings {
 			t.Errorf("%q: got %+v, want %d findings", command, got, findings)
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/ignores"
@@ -68,6 +69,9 @@ func CheckUnits(ctx context.Context, h *node.Host) error {
 		}
 		problems = append(problems, checkNoAlias(unit, d), checkTrigger(unit, d, listed, h.Config.Postgres.Unit), checkWants(unit, d, listed))
 		problems = append(problems, checkSockets(ctx, units.Definition, unit, d))
+		if slices.Contains(listed.Leader, unit) && d.RunsDocker() {
+			problems = append(problems, checkContainers(unit, d, restartingContainers(ctx, h)))
+		}
 		if d.Enabled {
 			enabled = append(enabled, unit)
 		}
@@ -76,6 +80,30 @@ func CheckUnits(ctx context.Context, h *node.Host) error {
 		problems = append(problems, fmt.Errorf("systemd would start %s at boot, but only understudy may start the application; "+
 			"run 'sudo systemctl disable %s', which stops nothing",
 			strings.Join(enabled, ", "), strings.Join(enabled, " ")))
+	}
+	return errors.Join(problems...)
+}
+
+// restartingContainers returns none if Docker cannot be asked; doctor's advice covers that. It does
+// not ask a stopped Docker, because the question would start it, and with it those containers.
+func restartingContainers(ctx context.Context, h *node.Host) (containers []services.Container) {
+	if s, _ := h.Units().State(ctx, services.DockerUnit); s.Active == cluster.Yes {
+		ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+		defer cancel()
+		containers, _ = services.RestartingContainers(ctx)
+	}
+	return containers
+}
+
+// checkContainers refuses a leader unit whose containers Docker would start when the host boots.
+func checkContainers(unit string, d services.Definition, restarting []services.Container) error {
+	var problems []error
+	for _, c := range restarting {
+		if d.Runs(c) {
+			problems = append(problems, fmt.Errorf("after a crash, the container %[1]s of the leader unit %[2]s would run on a standby too, "+
+				"because it has the restart policy %[3]s; remove that from its Compose file or command on every host, "+
+				"and run 'sudo docker update --restart no %[1]s'", c.Name, unit, c.Policy))
+		}
 	}
 	return errors.Join(problems...)
 }

@@ -110,3 +110,14 @@ func TestAnAlwaysUnitMustNotStartALeaderUnit(t *testing.T) {
 		}
 	}
 }
+
+func TestCheckContainers(t *testing.T) {
+	d := services.Definition{Command: []string{"/usr/bin/docker", "compose", "up"}, Dir: "/srv/shop"}
+	restarting := []services.Container{{Name: "portainer", Policy: "always"}, {Name: "shop-worker-1", Policy: "always", Project: "/srv/shop"}}
+	if err := checkContainers("shop", d, restarting[:1]); err != nil {
+		t.Errorf("another program's container is refused: %v", err)
+	}
+	if err := checkContainers("shop", d, restarting); err == nil || !strings.Contains(err.Error(), "--restart no shop-worker-1") {
+		t.Errorf("got %v, want a refusal that names the container", err)
+	}
+}

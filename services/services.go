@@ -55,8 +55,9 @@ func (s State) Busy() bool {
 type Definition struct {
 	Name string `json:"name,omitempty"` // the real name, also if the caller gave an alias; may be empty
 
-	Enabled bool     `json:"enabled"` // it starts when the host boots
-	Command []string `json:"command"` // of its main process; empty unless it is a service
+	Enabled bool     `json:"enabled"`       // it starts when the host boots
+	Command []string `json:"command"`       // of its main process; empty unless it is a service
+	Dir     string   `json:"dir,omitempty"` // its working directory; may be empty
 
 	After []string `json:"after,omitempty"` // the units that it starts after, and stops before
 	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it

@@ -370,6 +370,8 @@ func definitionOf(properties map[string]any) Definition {
 		d.Enabled = slices.Contains(wantedBy, "multi-user.target")
 	}
 	d.Name, _ = properties["Id"].(string)
+	dir, _ := properties["WorkingDirectory"].(string)
+	d.Dir = strings.TrimPrefix(dir, "!") // systemd marks one that may be missing
 	d.After, _ = properties["After"].([]string)
 	d.Parts, _ = properties["ConsistsOf"].([]string)
 	wants, _ := properties["Wants"].([]string)
