@@ -14,7 +14,8 @@ import (
 
 // EnsureSlots creates a physical slot for each node under fencing token t, and reserves WAL from
 // now on. It recreates slots that lost their WAL. It drops understudy's other physical slots, after
-// ending their walsenders. It never touches slots that understudy did not create.
+// ending their walsenders. It never touches slots that understudy did not create. On a primary it
+// also releases the WAL of unused slots that are about to fill the disk.
 //
 // An empty token means that this standby will follow the active node, and has nothing to export.
 // Its logical slots go too.
@@ -25,10 +26,13 @@ func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, n
 	}
 	// A disconnected standby reconnects quickly, so retry at short intervals.
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
-		left, err := r.keepSlots(ctx, want, t == "")
+		left, primary, err := r.keepSlots(ctx, want, t == "")
 		var taken *pgconn.PgError
 		if errors.As(err, &taken) && taken.Code == objectInUse {
 			return false, nil
+		}
+		if err == nil && primary && r.spareDisk(ctx) {
+			return false, nil // the next attempt creates the slots again
 		}
 		return left == 0, err
 	})
@@ -39,8 +43,8 @@ func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, n
 }
 
 // keepSlots makes one attempt, in a single round trip. It returns how many unwanted slots remain
-// because they were in use.
-func (r *Replication) keepSlots(ctx context.Context, want []string, follows bool) (left int, err error) {
+// because they were in use, and whether the server is a primary.
+func (r *Replication) keepSlots(ctx context.Context, want []string, follows bool) (left int, primary bool, err error) {
 	const others = ourSlots + ` and slot_name <> all($1::text[])`
 	err = r.sessions.with(ctx, func(c *pgx.Conn) error {
 		var b pgx.Batch
@@ -57,10 +61,10 @@ func (r *Replication) keepSlots(ctx context.Context, want []string, follows bool
 				+ cardinality($1::text[]) - current_setting('max_replication_slots')::int)) surplus`, want)
 		b.Queue(`select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name
 			where not exists (select from pg_replication_slots where slot_name = name)`, want)
-		b.Queue(`select count(*) `+others, want).QueryRow(func(row pgx.Row) error { return row.Scan(&left) })
+		b.Queue(`select count(*), not pg_is_in_recovery() `+others, want).QueryRow(func(row pgx.Row) error { return row.Scan(&left, &primary) })
 		return c.SendBatch(ctx, &b).Close()
 	})
-	return left, err
+	return left, primary, err
 }
 
 const objectInUse = "55006" // SQLSTATE

@@ -7,6 +7,29 @@ import (
 	"strconv"
 )
 
+// spareDisk drops a primary's unused slots for standbys and exports if they are about to fill the
+// disk, and reports whether it did. That costs a clone, as max_slot_wal_keep_size would a little
+// later. PostgreSQL removes the WAL only at its next checkpoint, so max_wal_size must still fit.
+func (r *Replication) spareDisk(ctx context.Context) bool {
+	var free int64
+	var dropped []string
+	err := r.user.Do(func() (err error) { free, err = freeSpace(r.cfg.DataDir); return err })
+	if err == nil {
+		err = r.sessions.row(ctx, `select array_agg(slot_name::text) from (
+			select slot_name, pg_drop_replication_slot(slot_name) from pg_replication_slots
+			where not active and slot_name in (select slot_name `+ourSlots+` union select slot_name `+divergenceSlots+`)
+			and pg_current_wal_lsn() - restart_lsn > greatest($1::bigint, pg_size_bytes(current_setting('wal_keep_size')))
+			and $1::bigint < pg_size_bytes(current_setting('max_wal_size'))) dropped`, []any{free}, &dropped)
+	}
+	if err != nil {
+		r.cfg.Logger.Warn("room for WAL not checked", "error", err)
+	} else if len(dropped) > 0 {
+		r.cfg.Logger.Warn("the disk is nearly full, so the WAL for missing standbys is released; they will be cloned",
+			"slots", dropped, "free", megabytes(free))
+	}
+	return err == nil && len(dropped) > 0
+}
+
 // CheckRoomForWAL returns a warning if the slots may keep more WAL than the disk can hold, or "".
 // It reads the configuration files, so it needs no running server.
 //
@@ -38,7 +61,7 @@ func (s *Settings) CheckRoomForWAL(ctx context.Context) (warning string, err err
 	if err != nil || used+free >= need {
 		return "", err
 	}
-	return fmt.Sprintf("the database's disk has room for %s of WAL, but PostgreSQL may keep %s while a manager is off or "+
+	return fmt.Sprintf("the database's disk has room for %s of WAL, but PostgreSQL may keep %s while "+
 		"archiving fails. A node with a full disk cannot be active. Enlarge the disk, or lower max_slot_wal_keep_size, "+
 		"wal_keep_size and max_wal_size with 'understudy postgres set'", megabytes(used+free), megabytes(need)), nil
 }

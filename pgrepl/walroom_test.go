@@ -2,8 +2,10 @@ package pgrepl_test
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -31,4 +33,34 @@ func TestCheckRoomForWAL(t *testing.T) {
 	must(t, os.WriteFile(file, nil, 0o600))
 	must(t, os.Truncate(file, 10<<40))
 	check("10TB", "1GB", "")
+}
+
+// The disk has less room than max_slot_wal_keep_size, and node-b is off. Mounting it needs root.
+func TestSlotsOfAMissingStandbyDoNotFillTheDisk(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	parent, kept := filepath.Dir(a.Instance.DataDir), a.Instance.Root+"/kept"
+	must(t, os.Rename(a.Instance.DataDir, kept))
+	must(t, syscall.Mount("tmpfs", parent, "tmpfs", 0, "size=240m,mode=0755"))
+	t.Cleanup(func() { _ = syscall.Unmount(parent, syscall.MNT_DETACH) })
+	a.Own(t, parent)
+	must(t, exec.Command("cp", "-a", kept, a.Instance.DataDir).Run())
+	activate(t, a)
+	for _, setting := range []string{"wal_keep_size = '16MB'", "min_wal_size = '32MB'", "max_wal_size = '64MB'"} {
+		a.sql(t, "alter system set "+setting)
+	}
+	a.sql(t, "select pg_reload_conf()")
+	must(t, a.Divergence.Keep(ctx))
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
+	const slot = "select restart_lsn::text from pg_replication_slots where slot_name = 'understudy_1_node_b'"
+	first := a.query(t, slot)
+	for segment := range 24 {
+		a.sql(t, "select pg_switch_wal() from (select pg_logical_emit_message(false, 'x', 'y')) x")
+		a.sql(t, "checkpoint")
+		must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
+		if now := a.query(t, slot); segment < 6 && now != first {
+			t.Fatalf("the slot was released after %d segments, while the disk had room", segment+1)
+		}
+	}
 }
