@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/watcher"
@@ -226,7 +227,7 @@ func checkDaemons(ctx context.Context, h *node.Host) error {
 	}
 	var problems []error
 	units := h.Units()
-	for _, unit := range membership.Daemons(h.Record.Node.Kind) {
+	for _, unit := range packaging.DaemonsOf(h.Record.Node.Kind) {
 		switch s, err := units.State(ctx, unit); {
 		case err != nil:
 			problems = append(problems, err)

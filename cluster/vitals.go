@@ -22,6 +22,8 @@ type Vitals struct {
 	ClosedPorts []string `json:"closed_ports,omitempty"`
 	// UnitsRefused is true if systemd or polkit does not let the daemons control units.
 	UnitsRefused bool `json:"units_refused,omitempty"`
+	// Disabled has the units of the daemons that would not start at the next boot.
+	Disabled []string `json:"disabled,omitempty"`
 
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
@@ -20,8 +19,6 @@ const (
 	watcherUnit = "understudy-consul-watcher.service"
 	checkUnit   = "understudy-check-runner.service"
 	helperUnit  = "understudy-postgres-helper.service"
-	backupUnit  = "understudy-backup-runner.service"
-	monitorUnit = "understudy-monitor.service"
 	keeperUnit  = "understudy-address-keeper.service"
 )
 
@@ -104,14 +101,6 @@ func syncNodeID(dataDir string) error {
 	return nil
 }
 
-// Daemons returns the units of understudy that run on a kind of member.
-func Daemons(kind cluster.Kind) []string {
-	return slices.DeleteFunc(packaging.Daemons(), func(u string) bool {
-		return kind == cluster.Witness && !slices.Contains([]string{consulUnit, watcherUnit, handlerUnit, monitorUnit}, u) ||
-			kind == cluster.Runner && u == backupUnit
-	})
-}
-
 // startDaemons enables and starts our units except Consul.
 func startDaemons(ctx context.Context, h *node.Host) error {
 	if _, err := PermitFolders(ctx, h); err != nil {
@@ -121,7 +110,7 @@ func startDaemons(ctx context.Context, h *node.Host) error {
 		return err
 	}
 	units := h.Units()
-	for _, u := range Daemons(h.Record.Node.Kind) {
+	for _, u := range packaging.DaemonsOf(h.Record.Node.Kind) {
 		if u == consulUnit {
 			continue
 		}

@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-ha/understudy/monitor/remote"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/packaging"
 )
 
 // pace is how often the monitor polls, and how long it waits after a change. Most changes come
@@ -74,6 +75,8 @@ func Run(ctx context.Context, host *node.Host) error {
 	snapshot := func() health.Snapshot { s, _, _ := m.observer.snapshot(); return s }
 	group.Go(func() error { m.vitals.watchPorts(ctx, snapshot); return nil })
 	group.Go(func() error { m.vitals.watchPolkit(ctx, tryEvery, host.Units().ResetFailed); return nil })
+	daemons := packaging.DaemonsOf(host.Record.Node.Kind)
+	group.Go(func() error { m.vitals.watchBoot(ctx, tryEvery, daemons, host.Units().Definition); return nil })
 	group.Go(func() error { return m.serveSocket(ctx) })
 	group.Go(func() error { return m.serveDashboard(ctx) })
 	return group.Wait()

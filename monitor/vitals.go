@@ -32,6 +32,7 @@ type vitals struct {
 	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
 
 	closedPorts  atomic.Pointer[[]string] // set by watchPorts
+	disabled     atomic.Pointer[[]string] // set by watchBoot
 	unitsRefused atomic.Bool              // set by watchPolkit
 }
 
@@ -49,6 +50,9 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	}
 	if closed := v.closedPorts.Load(); closed != nil {
 		v.last.ClosedPorts = *closed
+	}
+	if disabled := v.disabled.Load(); disabled != nil {
+		v.last.Disabled = *disabled
 	}
 	if certs, err := v.host.Certs.Info(); err == nil {
 		v.last.CertExpires, v.last.CAExpires = certs.Own.NotAfter, certs.CAs[0].NotAfter

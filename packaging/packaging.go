@@ -7,6 +7,9 @@ import (
 	"fmt"
 	"io/fs"
 	"path"
+	"slices"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 //go:embed systemd
@@ -40,6 +43,14 @@ func Daemons() []string {
 		MonitorUnit,
 		"understudy-handler-runner.service",
 	}
+}
+
+// DaemonsOf returns those of the Daemons that run on a kind of member.
+func DaemonsOf(kind cluster.Kind) []string {
+	ofWitness := []string{"understudy-consul.service", "understudy-consul-watcher.service", MonitorUnit, "understudy-handler-runner.service"}
+	return slices.DeleteFunc(Daemons(), func(u string) bool {
+		return kind == cluster.Witness && !slices.Contains(ofWitness, u) || kind == cluster.Runner && u == "understudy-backup-runner.service"
+	})
 }
 
 // CheckCommandsSocket returns the socket unit through which check-runner runs commands as a user.

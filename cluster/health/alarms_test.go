@@ -93,6 +93,7 @@ var alarmCases = []struct {
 	{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ClosedPorts = []string{"10.0.0.3:8009"} }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.UnitsRefused = true }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disabled = []string{"understudy-consul.service"} }},
 	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
 	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},

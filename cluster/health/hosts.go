@@ -132,6 +132,10 @@ func (j *judge) daemons(n Node) {
 			"Make configuration management keep /etc/polkit-1/rules.d/50-understudy.rules.",
 			"the daemons on %s cannot start or stop units, so a failover would not move the leader units", n.Name).addCauses("polkit")
 	}
+	if disabled := limitList(n.Report.Vitals.Disabled); len(disabled) > 0 {
+		j.add(Daemon, n.Name, Warning, "Run 'systemctl enable' there for each of these units.",
+			"the next boot of %s would not start %s", n.Name, strings.Join(disabled, ", ")).addCauses("disabled")
+	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
 		about := ""
 		if n.Kind == cluster.Runner { // it must not raise or hide the cluster's alarm
