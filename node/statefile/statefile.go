@@ -69,5 +69,18 @@ func writeText(file string, text []byte, mode os.FileMode) error {
 			return err
 		}
 	}
-	return f.CloseAtomicallyReplace()
+	if err := f.CloseAtomicallyReplace(); err != nil {
+		return err
+	}
+	return syncDirOf(file) // renameio syncs only the content
+}
+
+// syncDirOf makes the file's name durable. Until then, a power cut can undo a rename.
+func syncDirOf(file string) error {
+	dir, err := os.OpenFile(filepath.Dir(file), os.O_RDONLY|syscall.O_DIRECTORY, 0)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return dir.Sync()
 }
