@@ -76,19 +76,6 @@ func (j *Journal) Discount(node, timeline string, from, to time.Time) int {
 	return before - len(j.Acks)
 }
 
-// Summary describes a series of measurements.
-type Summary struct {
-	Median, Min, Max time.Duration
-}
-
-// Summarize returns the summary of a series, or zero if it is empty.
-func Summarize(series []time.Duration) Summary {
-	if len(series) == 0 {
-		return Summary{}
-	}
-	return Summary{Median: Median(series), Min: slices.Min(series), Max: slices.Max(series)}
-}
-
 // Median returns the median of a series, which must not be empty.
 func Median[T time.Duration | float64](series []T) T {
 	s := slices.Sorted(slices.Values(series))

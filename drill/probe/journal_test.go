@@ -56,20 +56,10 @@ func TestLongestNamesBothEnds(t *testing.T) {
 	}
 }
 
-func TestSummarize(t *testing.T) {
-	const ms = time.Millisecond
-	for name, c := range map[string]struct {
-		series []time.Duration
-		want   Summary
-	}{
-		"none":        {nil, Summary{}},
-		"one":         {[]time.Duration{3 * ms}, Summary{3 * ms, 3 * ms, 3 * ms}},
-		"odd":         {[]time.Duration{9 * ms, 1 * ms, 2 * ms}, Summary{2 * ms, 1 * ms, 9 * ms}},
-		"even":        {[]time.Duration{8 * ms, 1 * ms, 2 * ms, 4 * ms}, Summary{3 * ms, 1 * ms, 8 * ms}},
-		"all of them": {[]time.Duration{5 * ms, 5 * ms}, Summary{5 * ms, 5 * ms, 5 * ms}},
-	} {
-		if got := Summarize(c.series); got != c.want {
-			t.Errorf("%s: %+v, not %+v", name, got, c.want)
+func TestMedian(t *testing.T) {
+	for want, series := range map[float64][]float64{7: {7}, 2: {9, 1, 2}, 3: {8, 1, 2, 4}, 5: {5, 5}} {
+		if got := Median(series); got != want {
+			t.Errorf("%v: %v, not %v", series, got, want)
 		}
 	}
 }

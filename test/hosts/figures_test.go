@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"text/tabwriter"
@@ -146,13 +147,13 @@ func (r *figures) write() {
 	table := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(table, "WHAT\tRUNS\tMEDIAN\tWORST\tTARGET")
 	for _, name := range r.names {
-		s := probe.Summarize(r.series[name])
+		median, worst := probe.Median(r.series[name]).Milliseconds(), slices.Max(r.series[name]).Milliseconds()
 		target := "-"
 		if t := targets[name]; t > 0 {
 			target = fmt.Sprintf("%d ms", t.Milliseconds())
 		}
-		output.Rows = append(output.Rows, row{name, len(r.series[name]), s.Median.Milliseconds(), s.Max.Milliseconds(), targets[name].Milliseconds()})
-		fmt.Fprintf(table, "%s\t%d\t%d ms\t%d ms\t%s\n", name, len(r.series[name]), s.Median.Milliseconds(), s.Max.Milliseconds(), target)
+		output.Rows = append(output.Rows, row{name, len(r.series[name]), median, worst, targets[name].Milliseconds()})
+		fmt.Fprintf(table, "%s\t%d\t%d ms\t%d ms\t%s\n", name, len(r.series[name]), median, worst, target)
 	}
 	table.Flush()
 	fmt.Fprintf(&text, "\n%d writes acknowledged, %d indeterminate\n\n", len(j.Acks), len(j.Indeterminate))
