@@ -44,7 +44,7 @@ func (c *Cluster) install(ctx context.Context, n Node) error {
 	if err != nil {
 		return err
 	}
-	postgres, err := postgresCredential()
+	postgres, err := PostgresCredential()
 	if err != nil {
 		return err
 	}
@@ -216,7 +216,7 @@ func postgresMajor(ctx context.Context, bin string) (int, error) {
 
 // traversable returns an error if PostgreSQL's user cannot reach dir. dir need not exist yet.
 func traversable(dir string) error {
-	cred, err := postgresCredential()
+	cred, err := PostgresCredential()
 	if err != nil || cred == nil {
 		return err
 	}

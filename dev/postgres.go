@@ -35,8 +35,8 @@ func postgresUser() string {
 	return strconv.Itoa(os.Geteuid())
 }
 
-// postgresCredential returns the credential of postgresUser, or nil unless this process is root.
-func postgresCredential() (*syscall.Credential, error) {
+// PostgresCredential returns the credential of postgresUser, or nil unless this process is root.
+func PostgresCredential() (*syscall.Credential, error) {
 	if os.Geteuid() != 0 {
 		return nil, nil
 	}
@@ -70,7 +70,7 @@ func canEnter(info fs.FileInfo, uid uint32, groups []uint32) bool {
 
 // giveToPostgres makes postgresUser the owner of a folder and its contents.
 func giveToPostgres(dir string) error {
-	cred, err := postgresCredential()
+	cred, err := PostgresCredential()
 	if err != nil || cred == nil {
 		return err
 	}

@@ -7,7 +7,6 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"os/user"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -42,7 +42,7 @@ type baseline struct {
 // exits.
 func newBaseline(ctx context.Context, spec baselineSpec) (h *baseline, err error) {
 	h = &baseline{baselineSpec: spec}
-	if h.as, err = postgresCredential(); err != nil {
+	if h.as, err = dev.PostgresCredential(); err != nil {
 		return nil, fmt.Errorf("configure PostgreSQL by hand: %w", err)
 	}
 	if err := h.make(ctx); err != nil {
@@ -229,25 +229,4 @@ func freePort(address string) (int, error) {
 	}
 	defer l.Close()
 	return l.Addr().(*net.TCPAddr).Port, nil
-}
-
-// postgresCredential returns the credential of the user postgres if this process is root, and nil
-// otherwise. PostgreSQL refuses to run as root.
-func postgresCredential() (*syscall.Credential, error) {
-	if os.Geteuid() != 0 {
-		return nil, nil
-	}
-	who, err := user.Lookup("postgres")
-	if err != nil {
-		return nil, err
-	}
-	uid, err := strconv.ParseUint(who.Uid, 10, 32)
-	if err != nil {
-		return nil, err
-	}
-	gid, err := strconv.ParseUint(who.Gid, 10, 32)
-	if err != nil {
-		return nil, err
-	}
-	return &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, nil
 }
