@@ -29,9 +29,14 @@ func Logger(root, component string) *slog.Logger {
 
 // logger writes to cluster.log and to standard error. If standard error is the journal, it writes
 // to journald instead, with one field for each attribute: NODE, COMPONENT, EPOCH, EVENT and so on.
+// Debug lines never go to cluster.log, which other nodes can read.
 func (h *Host) logger() *slog.Logger {
-	var out slog.Handler = slog.NewTextHandler(os.Stderr, nil)
-	if journal, ok := services.JournaldHandler(); ok {
+	level := slog.LevelInfo
+	if os.Getenv("UNDERSTUDY_DEBUG") == "1" {
+		level = slog.LevelDebug
+	}
+	var out slog.Handler = slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})
+	if journal, ok := services.JournaldHandler(level); ok {
 		out = journal
 	}
 	if file := h.logFile(); file != nil {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"compress/gzip"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -56,5 +57,19 @@ func TestLogCutsLongValues(t *testing.T) {
 	text, err := os.ReadFile(filepath.Join(h.Layout.Log, "cluster.log"))
 	if err != nil || len(text) > 17<<10 || !bytes.Contains(text, []byte(`node=a error="cause x`)) || !bytes.HasSuffix(text, []byte(" epoch=7\n")) {
 		t.Errorf("the log has %d bytes: %.200s; %v", len(text), text, err)
+	}
+}
+
+func TestDebugLinesNeedAVariableAndStayOutOfTheFile(t *testing.T) {
+	h := Host{Layout: config.Layout{Log: t.TempDir()}}
+	for value, want := range map[string]bool{"": false, "1": true} {
+		t.Setenv("UNDERSTUDY_DEBUG", value)
+		if got := h.logger().Enabled(t.Context(), slog.LevelDebug); got != want {
+			t.Errorf("with %q: got %v", value, got)
+		}
+		h.logger().Debug("detail")
+	}
+	if text, err := os.ReadFile(filepath.Join(h.Layout.Log, "cluster.log")); err != nil || len(text) > 0 {
+		t.Errorf("cluster.log has %q, %v", text, err)
 	}
 }

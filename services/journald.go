@@ -11,18 +11,19 @@ import (
 
 // JournaldHandler returns a handler that writes to journald, with a field for each attribute: NODE,
 // COMPONENT, EPOCH, EVENT and so on. ok reports whether standard error is connected to journald.
-func JournaldHandler() (h slog.Handler, ok bool) {
+func JournaldHandler(level slog.Level) (h slog.Handler, ok bool) {
 	ours, err := journal.StderrIsJournalStream()
-	return journald{}, err == nil && ours
+	return journald{level: level}, err == nil && ours
 }
 
 // journald is a slog.Handler that uses journald's native protocol.
 type journald struct {
+	level  slog.Level
 	prefix string
 	attrs  []slog.Attr
 }
 
-func (journald) Enabled(_ context.Context, l slog.Level) bool { return l >= slog.LevelInfo }
+func (j journald) Enabled(_ context.Context, l slog.Level) bool { return l >= j.level }
 
 func (j journald) WithAttrs(more []slog.Attr) slog.Handler {
 	all := append([]slog.Attr{}, j.attrs...)
@@ -30,11 +31,11 @@ func (j journald) WithAttrs(more []slog.Attr) slog.Handler {
 		a.Key = j.prefix + a.Key
 		all = append(all, a)
 	}
-	return journald{j.prefix, all}
+	return journald{j.level, j.prefix, all}
 }
 
 func (j journald) WithGroup(name string) slog.Handler {
-	return journald{j.prefix + name + "_", j.attrs}
+	return journald{j.level, j.prefix + name + "_", j.attrs}
 }
 
 func (j journald) Handle(_ context.Context, r slog.Record) error {
