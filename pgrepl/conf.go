@@ -57,6 +57,7 @@ var required = []setting{
 	{"recovery_target", ""}, {"recovery_target_lsn", ""}, {"recovery_target_name", ""},
 	{"recovery_target_time", ""}, {"recovery_target_xid", ""},
 	{"recovery_min_apply_delay", "0"},
+	{"recovery_end_command", ""}, // if the host lacks the program, every promotion crashes
 	{"data_sync_retry", "off"},
 	// Otherwise the postmaster restarts as a primary after a backend crash, and commits that were
 	// still waiting for standbys become visible. It must exit and boot as a standby.

@@ -325,3 +325,19 @@ func TestOutdatedDirectoryIsReported(t *testing.T) {
 		t.Errorf("Detach: %v; want %q", err, want)
 	}
 }
+
+// A command that the host lacks would end every promotion with a crash. A clone copies it from the
+// source's postgresql.auto.conf.
+func TestRecoveryEndCommandHasNoEffect(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	a.surround(t, "recovery_end_command = '/missing/first'\n", "")
+	a.sql(t, "alter system set recovery_end_command = '/missing/second'")
+	a.Stop(t)
+	a.boot(t)
+	_, err := a.Replication.Detach(ctx)
+	must(t, err)
+	_, err = a.Replication.Promote(ctx)
+	must(t, err)
+}
