@@ -266,27 +266,30 @@ const fileErrorSQL = `with f as (select * from pg_file_settings)
 		where error is not null and not exists (select from f where applied) order by seqno limit 1), '')`
 
 // invalidValue names a line with a value that the server's next start would reject, or returns "".
-// pg_file_settings has the same error for a valid value that needs a restart. So PostgreSQL also
-// parses its files as it does at a start, and its complaint selects the line. We do not pass the
-// complaint on, because it quotes the value.
+// pg_file_settings has the same error for a valid value that needs a restart. It has none for a
+// locale that the server has loaded and the host has lost since. So a new process parses the files
+// as at a start, and its complaint selects the line. We do not pass the complaint on, because it
+// quotes the value.
 func (s *Settings) invalidValue(ctx context.Context, c *pgx.Conn) (string, error) {
-	var names, places []string
-	err := c.QueryRow(ctx, `select array_agg(lower(name) order by seqno), array_agg(format('line %s of %s', sourceline, sourcefile) order by seqno)
-		from pg_file_settings where error is not null and name is not null`).Scan(&names, &places)
-	if err != nil || len(names) == 0 {
-		return "", err
-	}
-	_, err = s.user.Run(ctx, command.Op{Label: "check the configuration", Argv: append([]string{s.cfg.bin("postgres"), "-D", s.cfg.DataDir,
+	_, complaint := s.user.Run(ctx, command.Op{Label: "check the configuration", Argv: append([]string{s.cfg.bin("postgres"), "-D", s.cfg.DataDir,
 		"-c", "config_file=" + s.cfg.ConfigFile, "-c", "lc_messages=C", "-c", "log_min_messages=warning", "-C", "port"}, CommandLine()...)})
-	if err == nil || !strings.Contains(err.Error(), "contains errors") {
+	if complaint == nil || !strings.Contains(complaint.Error(), "contains errors") {
+		return "", complaint
+	}
+	var names, places []string
+	var rejected int // the first lines, which the running server rejects too
+	err := c.QueryRow(ctx, `select array_agg(lower(name) order by applied, seqno),
+		array_agg(format('line %s of %s', sourceline, sourcefile) order by applied, seqno), count(error)
+		from pg_file_settings where (applied or error is not null) and name is not null`).Scan(&names, &places, &rejected)
+	if err != nil {
 		return "", err
 	}
 	for i, name := range names {
-		if strings.Contains(strings.ToLower(err.Error()), `parameter "`+name+`"`) {
+		if strings.Contains(strings.ToLower(complaint.Error()), `parameter "`+name+`"`) {
 			return places[i] + " has an invalid value for " + name, nil
 		}
 	}
-	return strings.Join(places, " or ") + " has an invalid value", nil
+	return cmp.Or(strings.Join(places[:rejected], " or "), "a line of its configuration") + " has an invalid value", nil
 }
 
 // reportShared uses a new session, because a pooled one may not have seen the reload yet.

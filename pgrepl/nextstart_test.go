@@ -1,0 +1,26 @@
+package pgrepl_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"testing"
+
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+)
+
+// A server keeps the locales that it has loaded, so only a new process misses one that is removed.
+func TestReportNamesRemovedLocale(t *testing.T) {
+	t.Parallel()
+	a, locales := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), pgtest.Dir(t)
+	if out, err := exec.Command("cp", "-a", "/usr/lib/locale/C.utf8", locales+"/xx_XX.UTF-8").CombinedOutput(); err != nil {
+		t.Fatalf("create a locale: %v: %s", err, out)
+	}
+	a.Env = []string{"LOCPATH=" + locales}
+	activate(t, a)
+	line := a.surround(t, "lc_messages = 'C'\n", "lc_messages = 'xx_XX.UTF-8'\n")
+	a.sql(t, "select pg_reload_conf()")
+	waitFor(t, "the server has the locale", func() bool { return a.query(t, "show lc_messages") == "xx_XX.UTF-8" })
+	must(t, os.RemoveAll(locales))
+	a.wantProblem(t, fmt.Sprintf("line %d of %s has an invalid value for lc_messages", line, a.ConfigFile))
+}
