@@ -24,3 +24,16 @@ func TestReportNamesRemovedLocale(t *testing.T) {
 	must(t, os.RemoveAll(locales))
 	a.wantProblem(t, fmt.Sprintf("line %d of %s has an invalid value for lc_messages", line, a.ConfigFile))
 }
+
+// PostgreSQL checks the mode of its data directory only when it starts.
+func TestReportNamesOpenDataDirectory(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	dir := a.Instance.DataDir
+	for _, mode := range []os.FileMode{0o755, 0o770} {
+		must(t, os.Chmod(dir, mode))
+		a.wantProblem(t, "chmod 0700 "+dir)
+	}
+	must(t, os.Chmod(dir, 0o750))
+	a.wantProblem(t, "")
+}

@@ -74,7 +74,7 @@ func (s *Settings) missingConf(ctx context.Context) string {
 	return ""
 }
 
-// permissionProblem returns why the owner or the mode of our files would block a failover, or "".
+// permissionProblem returns why an owner or a mode would block a failover or a start, or "".
 // Nothing else shows that, because a server that runs keeps replicating. It needs no server.
 func (s *Settings) permissionProblem() string {
 	for _, dir := range []string{s.cfg.confDir(), s.cfg.own("")} {
@@ -89,6 +89,10 @@ func (s *Settings) permissionProblem() string {
 	if key, err := os.Lstat(s.cfg.pairFile()); err == nil && key.Mode().Perm()&0o077 != 0 {
 		return fmt.Sprintf("other users have access to PostgreSQL's key, so PostgreSQL can neither start nor connect to another node; "+
 			"run 'sudo -u %s chmod 0600 %s'", s.cfg.SystemUser, s.cfg.pairFile())
+	}
+	if dir, err := os.Stat(s.cfg.DataDir); err == nil && dir.Mode().Perm()&0o027 != 0 {
+		return fmt.Sprintf("the data directory has the mode %#o, with which PostgreSQL cannot start; run 'sudo -u %s chmod 0700 %s'",
+			dir.Mode().Perm(), s.cfg.SystemUser, s.cfg.DataDir)
 	}
 	return ""
 }
