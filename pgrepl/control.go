@@ -52,6 +52,21 @@ func (d *DataDir) History(ctx context.Context, tl wal.Timeline) (wal.History, er
 	return wal.ParseHistory(string(text))
 }
 
+// timelineSQL returns the timeline in hexadecimal, or "" on a standby that does not stream.
+const timelineSQL = `select case when pg_is_in_recovery()
+	then coalesce((select to_hex(received_tli) from pg_stat_wal_receiver where status = 'streaming'), '')
+	else substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) end`
+
+// historyProblem returns a problem if the history file of a timeline is gone, or "". PostgreSQL
+// runs and streams without it.
+func (d *DataDir) historyProblem(ctx context.Context, tl wal.Timeline) string {
+	if _, err := d.History(ctx, tl); !isMissing(err) {
+		return ""
+	}
+	return filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()) + ` is missing, so this node answers no election; ` +
+		`see "A history file is missing" in docs/guides/troubleshooting.md`
+}
+
 // ControlData reads pg_control, which lags behind a running server.
 func (d *DataDir) ControlData(ctx context.Context) (ControlData, error) {
 	return d.controlData(ctx, d.cfg.DataDir)

@@ -37,3 +37,16 @@ func TestReportNamesOpenDataDirectory(t *testing.T) {
 	must(t, os.Chmod(dir, 0o750))
 	a.wantProblem(t, "")
 }
+
+// The history file is the oldest file in pg_wal. Replication continues without it, but the node
+// answers no election.
+func TestReportNamesMissingHistoryFile(t *testing.T) {
+	t.Parallel()
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	for _, n := range []*node{a, b} {
+		n.wantProblem(t, "")
+		file := n.Instance.DataDir + "/pg_wal/00000002.history"
+		must(t, os.Remove(file))
+		n.wantProblem(t, file+" is missing")
+	}
+}

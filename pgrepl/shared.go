@@ -315,7 +315,10 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	if err == nil {
 		err = c.QueryRow(ctx, comparedSQL).Scan(&r.Compared)
 	}
-	var lost, tablespace, fileError, invalid string
+	var timeline, lost, tablespace, fileError, invalid string
+	if err == nil {
+		err = c.QueryRow(ctx, timelineSQL).Scan(&timeline)
+	}
 	if err == nil {
 		err = c.QueryRow(ctx, lostDatabaseSQL).Scan(&lost)
 		if hasState(err, insufficientPrivilege) { // findUnreadable names the folder
@@ -356,6 +359,7 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	if problem := s.data.linkProblem(); problem != "" { // also explains lost files, if its disk is not mounted
 		r.Problem = problem + "; " + linkGuide
 	}
+	r.Problem = cmp.Or(s.data.historyProblem(ctx, timelineOf(timeline)), r.Problem)
 	if invalid != "" {
 		r.Problem = fmt.Sprintf("PostgreSQL's next start will fail: %s; correct that line", invalid)
 	}
