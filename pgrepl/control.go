@@ -115,6 +115,8 @@ func parseControlData(text string) (ControlData, error) {
 			d.Checkpoint = lsn(value)
 		case "Latest checkpoint's TimeLineID":
 			d.Timeline = wal.Timeline(number(value))
+		case "Data page checksum version":
+			d.checksums = number(value) > 0
 		case "Bytes per WAL segment":
 			d.SegmentSize = wal.LSN(number(value))
 		case "Minimum recovery ending location":

@@ -380,3 +380,24 @@ func TestForeignCertificate(t *testing.T) {
 		t.Errorf("clone with a foreign certificate: %v", err)
 	}
 }
+
+// pg_rewind would take the source's pg_control, and so demand checksums of pages that have none.
+func TestRewindRefusesSourceWithNewChecksums(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	_, err := b.Replication.Detach(ctx)
+	must(t, err)
+	b.Stop(t)
+	if out, err := exec.Command(pgtest.BinDir+"/pg_checksums", "--enable", "--no-sync", b.Instance.DataDir).CombinedOutput(); err != nil {
+		t.Fatalf("enable checksums: %v: %s", err, out)
+	}
+	b.boot(t)
+	_, err = b.Replication.Promote(ctx)
+	must(t, err)
+	a.sql(t, "create table notes as select 1 n")
+	a.Kill(t)
+	if err := a.Copier.Rewind(ctx, b.upstream(), nil); err == nil || !strings.Contains(err.Error(), "checksums") || !a.Data.Complete() {
+		t.Errorf("got %v; want a refusal that leaves the data directory complete", err)
+	}
+}

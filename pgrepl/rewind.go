@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -55,7 +56,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	if id != src.systemID {
 		return fmt.Errorf("%w: this data directory has system identifier %s and the source %s", ErrForeign, id, src.systemID)
 	}
-	if err := cp.checkRewindable(ctx); err != nil {
+	if err := cp.checkRewindable(ctx, src); err != nil {
 		return err
 	}
 	if err := cp.ensureCheckpoint(ctx, from); err != nil {
@@ -113,7 +114,10 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 // checkRewindable rejects a standby that did not shut down cleanly. pg_rewind would start it in
 // single-user mode, which ends recovery. It would then write its own WAL on the source's timeline,
 // and nothing could tell the two apart.
-func (cp *Copier) checkRewindable(ctx context.Context) error {
+//
+// It also rejects a directory that lacks the source's checksums. pg_rewind copies the source's
+// pg_control, and every page that it keeps would then count as damaged.
+func (cp *Copier) checkRewindable(ctx context.Context, src source) error {
 	control, err := cp.data.ControlData(ctx)
 	if err != nil {
 		return err
@@ -121,13 +125,17 @@ func (cp *Copier) checkRewindable(ctx context.Context) error {
 	if control.State == "in archive recovery" || exists(filepath.Join(cp.cfg.DataDir, "backup_label")) {
 		return fmt.Errorf("%w: it is %q", ErrRecovering, control.State)
 	}
+	if src.checksums && !control.checksums {
+		return errors.New("the source has data checksums and this data directory has none, so it needs a clone")
+	}
 	return nil
 }
 
 // source describes the upstream of a clone or a rewind.
 type source struct {
-	systemID string
-	size     int64 // bytes of all databases plus WAL
+	systemID  string
+	size      int64 // bytes of all databases plus WAL
+	checksums bool  // data_checksums
 }
 
 // querySource connects to an upstream as a standby would, and checks that it can be copied. It
@@ -141,7 +149,8 @@ func (cp *Copier) querySource(ctx context.Context, from Upstream) (src source, e
 	var tablespaces int
 	err = simpleRow(ctx, c, `select (select system_identifier::text from pg_control_system()),
 		(select sum(pg_database_size(oid)) from pg_database)::bigint + (select coalesce(sum(size), 0) from pg_ls_waldir())::bigint,
-		(select count(*) from pg_tablespace where oid >= 16384)`, &src.systemID, &src.size, &tablespaces)
+		(select count(*) from pg_tablespace where oid >= 16384), current_setting('data_checksums')::bool`,
+		&src.systemID, &src.size, &tablespaces, &src.checksums)
 	if err != nil {
 		return src, fmt.Errorf("ask the source: %w", err)
 	}

@@ -248,7 +248,8 @@ type ControlData struct {
 	MinRecoveryEnd wal.Position // zero if there is none
 	SegmentSize    wal.LSN
 
-	limits map[string]int // minimum values of settings on a standby
+	limits    map[string]int // minimum values of settings on a standby
+	checksums bool           // the pages of tables have checksums
 }
 
 // Problem is one precondition that is not met.
