@@ -68,6 +68,13 @@ var alarmCases = []struct {
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.CollationsDiffer, b.Report.Warning = true, "no locale" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ConfigProblem = "is invalid" }},
+	{"warning config b", func(_ *Snapshot, a, b *Node) {
+		a.Report.Files.Folders, b.Report.Files.Folders = map[string][]string{"/data": {"*.lock"}}, map[string][]string{"/data": nil}
+	}},
+	{"", func(_ *Snapshot, a, b *Node) { // the check files covers a folder that a node lacks
+		a.Report.Files.Folders = map[string][]string{"/data": {}, "/new": {"*.lock"}}
+		b.Report.Files.Folders = map[string][]string{"/data": nil}
+	}},
 	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} }},
 	{"critical disk a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true }},
 	{"critical disk b", func(_ *Snapshot, _, b *Node) {

@@ -1,0 +1,25 @@
+package health
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+// ignores compares the ignore patterns of a manager with those of the active node. What the active
+// node ignores never counts as missing, so no lag shows the difference.
+func (j *judge) ignores(n Node) {
+	if n.Kind != cluster.Manager {
+		return
+	}
+	own, active := n.Report.Files.Folders, j.Node(j.active).Report.Files.Folders
+	for _, folder := range limitList(slices.Sorted(maps.Keys(own))) {
+		if patterns, listed := active[folder]; listed && !slices.Equal(own[folder], patterns) {
+			j.add(Config, n.Name, Warning, "Make ignore: the same in understudy.yaml of all managers; "+
+				"see \"Change the ignore patterns\" in docs/guides/files.md.",
+				"%s has other ignore patterns than %s for %s, so a failover can lose files", n.Name, j.active, folder).addCauses("ignore")
+			return
+		}
+	}
+}
