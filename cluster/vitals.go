@@ -17,6 +17,8 @@ type Vitals struct {
 
 	// ConfigProblem says why the daemons could not load understudy.yaml now, such as "is invalid".
 	ConfigProblem string `json:"config_problem,omitempty"`
+	// Folders are those that understudy.yaml lists now, as in FilesReport.
+	Folders map[string][]string `json:"folders,omitempty"`
 
 	// ClosedPorts has the ports of other voters that accept no new connection, as host:port.
 	ClosedPorts []string `json:"closed_ports,omitempty"`

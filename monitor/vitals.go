@@ -43,8 +43,9 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		return
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
-		ConfigProblem: v.configProblem(), StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
+		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
 		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load()}
+	v.last.Folders, v.last.ConfigProblem = v.readConfig()
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}
@@ -76,17 +77,23 @@ func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 	}
 }
 
-// configProblem leaves out the parser's message. It could quote a secret, and all nodes read this.
-func (v *vitals) configProblem() string {
-	switch _, err := config.LoadFor(v.host.Layout.Root, v.host.Record.Node.PostgresVer); {
-	case err == nil:
-		return ""
+// readConfig returns the folders that understudy.yaml lists now, or why it cannot be loaded. It
+// leaves out the parser's message. That could quote a secret, and all nodes read this.
+func (v *vitals) readConfig() (folders map[string][]string, problem string) {
+	conf, err := config.LoadFor(v.host.Layout.Root, v.host.Record.Node.PostgresVer)
+	switch {
 	case errors.Is(err, os.ErrNotExist):
-		return "is missing"
+		return nil, "is missing"
 	case errors.Is(err, os.ErrPermission):
-		return "is not readable for the user understudy"
+		return nil, "is not readable for the user understudy"
+	case err != nil:
+		return nil, "is invalid"
 	}
-	return "is invalid"
+	folders = map[string][]string{}
+	for _, f := range conf.Files {
+		folders[string(v.host.Layout.FilePath(f.Path))] = f.Ignore
+	}
+	return folders, ""
 }
 
 // stateLost reports whether the state directory was deleted or covered while the daemons run.

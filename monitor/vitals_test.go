@@ -55,7 +55,7 @@ func TestStateLost(t *testing.T) {
 // The daemons have read the file at their start, so a mistake would show only after the next boot.
 func TestABrokenConfigurationIsReported(t *testing.T) {
 	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
-	if got := v.configProblem(); got != "is missing" {
+	if _, got := v.readConfig(); got != "is missing" {
 		t.Errorf("got %q without a file", got)
 	}
 	file := v.host.Layout.Config
@@ -63,9 +63,20 @@ func TestABrokenConfigurationIsReported(t *testing.T) {
 		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
 			t.Fatal(err)
 		}
-		if got := v.configProblem(); got != want {
+		if _, got := v.readConfig(); got != want {
 			t.Errorf("%s: got %q, want %q", text, got, want)
 		}
+	}
+}
+
+func TestTheFoldersAreReadAgain(t *testing.T) {
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	file, text := v.host.Layout.Config, "files: [{path: /srv/new/, ignore: [app.lock]}]"
+	if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
+		t.Fatal(err)
+	}
+	if got, problem := v.readConfig(); len(got) != 1 || strings.Join(got["/srv/new"], ",") != "app.lock" {
+		t.Errorf("got %q and the problem %q", got, problem)
 	}
 }
 

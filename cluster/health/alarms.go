@@ -105,6 +105,7 @@ func Alarms(s Snapshot) []Alarm {
 		j.application(n)
 		j.config(n)
 		j.units(n)
+		j.unreadFolders(n)
 		j.ignores(n)
 		j.files(n)
 		j.host(n)

@@ -68,6 +68,16 @@ var alarmCases = []struct {
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.CollationsDiffer, b.Report.Warning = true, "no locale" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ConfigProblem = "is invalid" }},
+	{"warning config a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Folders = map[string][]string{"/new": nil} }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) {
+		b.Report.Vitals.Folders, b.Report.Files.Folders = map[string][]string{"/data": nil}, map[string][]string{"/data": {"*.lock"}}
+	}},
+	{"warning files b", func(_ *Snapshot, _, b *Node) {
+		b.Report.Vitals.Folders, b.Report.Files = map[string][]string{"/data": nil}, cluster.FilesReport{}
+	}},
+	{"", func(_ *Snapshot, _, b *Node) {
+		b.Report.Vitals.Folders, b.Report.Files.Folders = map[string][]string{"/data": nil}, map[string][]string{"/data": {}}
+	}},
 	{"warning config b", func(_ *Snapshot, a, b *Node) {
 		a.Report.Files.Folders, b.Report.Files.Folders = map[string][]string{"/data": {"*.lock"}}, map[string][]string{"/data": nil}
 	}},

@@ -7,6 +7,15 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
+// unreadFolders compares files: in a node's understudy.yaml with what its file-sync has read.
+func (j *judge) unreadFolders(n Node) {
+	listed, files := n.Report.Vitals.Folders, n.Report.Files
+	if len(listed) > 0 && !files.At.IsZero() && n.Kind.RunsApplication() && !maps.EqualFunc(listed, files.Folders, slices.Equal) {
+		j.add(Config, n.Name, Warning, "See \"Add a folder\" or \"Change the ignore patterns\" in docs/guides/files.md.",
+			"files: in understudy.yaml on %s has changed, but file-sync has not been restarted, so a failover can lose files", n.Name).addCauses("files")
+	}
+}
+
 // ignores compares the ignore patterns of a manager with those of the active node. What the active
 // node ignores never counts as missing, so no lag shows the difference.
 func (j *judge) ignores(n Node) {
