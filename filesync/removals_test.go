@@ -228,6 +228,9 @@ func TestALinkInPlaceOfAHeldDirectoryBlocksNoWait(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			st, a, b := pair(t)
 			want := linkDirectory(t, a, b)
+			if got := a.report().Warnings; len(got) != 2 || !strings.Contains(got[1], `"/data/d" has become a symbolic link`) {
+				t.Errorf("nothing warns that no node gets the files behind the link: %q", got)
+			}
 			a.write("upload", "new")
 			want["upload"] = "new"
 			must(t, a.wait(time.Minute, b))

@@ -180,6 +180,11 @@ func (e *Engine) folderStatus() (status folderStatus) {
 					"the removal of %s from %[2]s is held, and the other nodes still have them. "+
 						"'understudy files confirm %[2]s' deletes them everywhere; 'understudy files refuse %[2]s' brings them back",
 					cluster.Plural(r.Held(), "file"), f.Name)})
+				if link := r.LinkOverRemovals(); link != "" {
+					status.held = append(status.held, condition{key: "held link " + f.ID, message: fmt.Sprintf(
+						"%q has become a symbolic link, and neither file-sync nor backups follow links. "+
+							"If its files have moved, add their new place to files: in understudy.yaml before you confirm", f.fullName(link))})
+				}
 			}
 		})
 	}

@@ -394,6 +394,17 @@ func (r *Replica) ObstacleToRefusal() string {
 	return ""
 }
 
+// LinkOverRemovals returns the first link that has taken the place of a directory with removed
+// files, or "". Every report calls it during a hold, so it sorts nothing.
+func (r *Replica) LinkOverRemovals() (link string) {
+	for name := range r.removals.names {
+		if e := r.Get(parent(name)); e.State == Present && e.Kind == Symlink && (link == "" || e.Name < link) {
+			link = e.Name
+		}
+	}
+	return link
+}
+
 // RefuseRemovals returns the entries that make this node fetch the removed files again.
 func (r *Replica) RefuseRemovals() (list []*Entry) {
 	for _, name := range r.removals.names.sorted() {
