@@ -28,14 +28,14 @@ var (
 // restore reads them. pgBackRest's expiry removes only old entries, so this needs repo-rm. Its help
 // calls that command internal, so use this only after pgBackRest has refused a label.
 func (r *Repository) trimHistory(ctx context.Context) error {
-	run := func(argv ...string) (string, error) {
-		return r.run(ctx, command.Op{Label: "remove deleted backups from backup.history", Argv: append(argv, giveUpSoon)})
+	op := func(argv ...string) command.Op {
+		return command.Op{Label: "remove deleted backups from backup.history", Argv: append(argv, giveUpSoon)}
 	}
-	history, err := run("repo-ls", "--recurse", historyDir) // first, so that a new backup keeps its entry
+	history, err := r.run(ctx, op("repo-ls", "--recurse", historyDir)) // first, so that a new backup keeps its entry
 	if err != nil {
 		return err
 	}
-	existing, err := run("repo-ls", backupDir)
+	existing, err := r.run(ctx, op("repo-ls", backupDir))
 	if err != nil {
 		return err
 	}
@@ -45,7 +45,7 @@ func (r *Repository) trimHistory(ctx context.Context) error {
 	}
 	for _, m := range historyEntry.FindAllStringSubmatch(history, -1) {
 		if m[1] > newest {
-			if _, err := run("repo-rm", historyDir+"/"+m[0]); err != nil {
+			if err := r.write(ctx, op("repo-rm", historyDir+"/"+m[0])); err != nil {
 				return err
 			}
 		}

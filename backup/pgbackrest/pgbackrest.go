@@ -57,13 +57,16 @@ func (s Server) options(n int) []string {
 	}
 }
 
+// lockDir is apart from PostgreSQL's socket, which a confined pgBackRest must not remove.
+func (s Server) lockDir() string { return filepath.Join(s.SocketDir, "pgbackrest") }
+
 // giveUpSoon is for calls that are repeated anyway. By default pgBackRest retries for four minutes.
 const giveUpSoon = "--io-timeout=5"
 
 // Env returns the environment of every call, and of a server that runs RestoreCommand.
 func (r *Repository) Env() []string {
 	options := []string{"STANZA=" + stanza, "REPO1_PATH=" + r.Path, "REPO1_CIPHER_TYPE=aes-256-cbc", "REPO1_CIPHER_PASS=" + r.Key,
-		"LOCK_PATH=" + r.Local.SocketDir, "LOG_LEVEL_FILE=off", "LOG_LEVEL_CONSOLE=off", "LOG_LEVEL_STDERR=warn", "LOG_TIMESTAMP=n",
+		"LOCK_PATH=" + r.Local.lockDir(), "LOG_LEVEL_FILE=off", "LOG_LEVEL_CONSOLE=off", "LOG_LEVEL_STDERR=warn", "LOG_TIMESTAMP=n",
 		"COMPRESS_TYPE=zst", "COMPRESS_LEVEL=1", "REPO1_BUNDLE=y",
 		"REPO1_RETENTION_FULL_TYPE=time", "REPO1_RETENTION_FULL=" + strconv.Itoa(r.KeepDays)}
 	if s := r.S3; s != nil {
@@ -108,6 +111,23 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	return out, err
 }
 
+// write runs a command that changes the repository. pgBackRest follows the links in a directory,
+// and whoever shares that can plant them. Without Landlock, a link could make it overwrite or
+// delete the data directory.
+func (r *Repository) write(ctx context.Context, op command.Op) error {
+	if r.S3 == nil {
+		op.Writable = []string{r.Path, r.Local.lockDir()}
+		r.makeDir(r.Local.lockDir())
+	}
+	_, err := r.run(ctx, op)
+	return err
+}
+
+// makeDir creates a directory that write needs. If that fails, pgBackRest reports it.
+func (r *Repository) makeDir(dir string) {
+	_ = r.User.Write(func() error { return os.MkdirAll(dir, 0o750) })
+}
+
 var percentDone = regexp.MustCompile(`, (\d+)(?:\.\d+)?%\)`)
 
 // showPercent passes on how far the copy of the files has come.
@@ -140,12 +160,13 @@ func (v *Version) Get(ctx context.Context) string {
 func (r *Repository) Init(ctx context.Context) error {
 	verb := "stanza-upgrade"
 	if _, err := r.Info(ctx); errors.Is(err, ErrEmpty) {
-		verb = "stanza-create"
+		if verb = "stanza-create"; r.S3 == nil {
+			r.makeDir(r.Path)
+		}
 	} else if err != nil {
 		return err
 	}
-	_, err := r.run(ctx, command.Op{Label: "create the repository", Argv: []string{verb, "--no-online", "--pg1-path=" + r.Local.DataDir}})
-	return err
+	return r.write(ctx, command.Op{Label: "create the repository", Argv: []string{verb, "--no-online", "--pg1-path=" + r.Local.DataDir}})
 }
 
 // Primary is the server on another host that the local standby streams from.
@@ -170,12 +191,12 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 		op.Argv = append(op.Argv, "--backup-standby", "--pg2-host="+primary.Name, "--pg2-path="+primary.DataDir, "--cmd-ssh="+primary.Tunnel)
 		op.Env = primary.Env
 	}
-	_, err := r.run(ctx, op)
+	err := r.write(ctx, op)
 	if err != nil && refusedLabel.MatchString(err.Error()) { // the later label may be a deleted backup's
 		if trimErr := r.trimHistory(ctx); trimErr != nil {
 			return fmt.Errorf("%w; %w", err, trimErr)
 		}
-		_, err = r.run(ctx, op)
+		err = r.write(ctx, op)
 	}
 	if err != nil {
 		return explainLabel(err)
@@ -199,21 +220,18 @@ func (r *Repository) Restore(ctx context.Context, id, dir string, progress func(
 // Expire deletes the base backups and the WAL that KeepDays no longer needs. It counts every backup
 // as usable, even one whose WAL is not in the archive.
 func (r *Repository) Expire(ctx context.Context) error {
-	_, err := r.run(ctx, command.Op{Label: "delete expired backups", Background: true, Argv: []string{"expire"}})
-	return err
+	return r.write(ctx, command.Op{Label: "delete expired backups", Background: true, Argv: []string{"expire"}})
 }
 
 // Delete deletes a base backup, and those that depend on it.
 func (r *Repository) Delete(ctx context.Context, id string) error {
-	_, err := r.run(ctx, command.Op{Label: "delete backup " + id, Argv: []string{"expire", "--set=" + id}})
-	return err
+	return r.write(ctx, command.Op{Label: "delete backup " + id, Argv: []string{"expire", "--set=" + id}})
 }
 
 // Push copies a WAL segment or a history file to the archive. It succeeds if the archive has that
 // file already, and fails if the archive's has other content.
 func (r *Repository) Push(ctx context.Context, file string) error {
-	_, err := r.run(ctx, command.Op{Label: "archive " + filepath.Base(file), Argv: []string{"archive-push", giveUpSoon, file}})
-	return err
+	return r.write(ctx, command.Op{Label: "archive " + filepath.Base(file), Argv: []string{"archive-push", giveUpSoon, file}})
 }
 
 // Verify reads all backups and all WAL, and checks their checksums.

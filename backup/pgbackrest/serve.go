@@ -56,7 +56,7 @@ func remoteCommand(local Server, line string) ([]string, error) {
 			return nil, fmt.Errorf("a standby may not pass %q to pgBackRest", option)
 		}
 	}
-	own := []string{Program, "--no-config", "--lock-path=" + local.SocketDir}
+	own := []string{Program, "--no-config", "--lock-path=" + local.lockDir()}
 	return slices.Concat(own, local.options(1), options, []string{"backup:remote"}), nil
 }
 

@@ -44,7 +44,7 @@ func TestSessionRefusesInjectedOptions(t *testing.T) {
 func TestSessionUsesOnlyLocalPaths(t *testing.T) {
 	local := Server{DataDir: "/data", SocketDir: "/run", Port: 5432, Role: "understudy"}
 	argv, err := remoteCommand(local, strings.Replace(sent, "MORE", "--lock-path=/etc --lock=understudy-backup-1.lock", 1))
-	const want = Program + " --no-config --lock-path=/run --pg1-path=/data --pg1-socket-path=/run --pg1-port=5432 --pg1-user=understudy " +
+	const want = Program + " --no-config --lock-path=/run/pgbackrest --pg1-path=/data --pg1-socket-path=/run --pg1-port=5432 --pg1-user=understudy " +
 		"--exec-id=268-8675c9a0 --log-level-console=off --log-level-file=off --log-level-stderr=error --no-log-timestamp " +
 		"--lock=understudy-backup-1.lock --process=1 --remote-type=pg --stanza=understudy backup:remote"
 	if got := strings.Join(argv, " "); err != nil || got != want {

@@ -252,6 +252,9 @@ type Op struct {
 	// neither does a directory with a link in its path. Such a program also cannot rename or link
 	// a file into another directory.
 	Readable []string
+	// If Writable is not nil, the program can write, create and remove files only below these
+	// directories. That needs Landlock too. Only the parents of a directory may be links.
+	Writable []string
 }
 
 // stopGrace is how long a program has to exit after Op.Stop.
@@ -287,7 +290,7 @@ func (r Runner) Run(ctx context.Context, op Op) (string, error) {
 		// The kernel sends the parent-death signal when the starting thread exits, so keep that
 		// thread until the program has ended.
 		runtime.LockOSThread()
-		if op.Readable == nil { // a restricted thread must end with this goroutine
+		if op.Readable == nil && op.Writable == nil { // a restricted thread must end with this goroutine
 			defer runtime.UnlockOSThread()
 		}
 		out, err := r.run(ctx, op)
@@ -316,6 +319,11 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 	if op.Readable != nil {
 		if err := restrictReads(append([]string{os.DevNull}, op.Readable...)); err != nil {
 			return "", &Error{Label: op.Label, Err: fmt.Errorf("restrict its reads: %w", err)}
+		}
+	}
+	if op.Writable != nil {
+		if err := r.restrictWrites(ctx, op.Writable); err != nil {
+			return "", &Error{Label: op.Label, Err: fmt.Errorf("restrict its writes: %w", err)}
 		}
 	}
 	cmd.WaitDelay = stopGrace

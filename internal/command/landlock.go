@@ -1,6 +1,7 @@
 package command
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -10,16 +11,73 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// HasLandlock reports whether Op.Readable has an effect in this process.
+// HasLandlock reports whether Op.Readable and Op.Writable have an effect in this process.
 func HasLandlock() bool {
 	_, _, errno := unix.Syscall(unix.SYS_LANDLOCK_CREATE_RULESET, 0, 0, unix.LANDLOCK_CREATE_RULESET_VERSION)
 	return errno == 0
 }
 
-// restrictReads limits the files that the locked thread and its programs can read, whatever their
-// capabilities. It cannot be undone. Without Landlock it does nothing.
+// changes are the rights to write, create and remove files. Every kernel with Landlock knows them.
+const changes = unix.LANDLOCK_ACCESS_FS_WRITE_FILE | unix.LANDLOCK_ACCESS_FS_REMOVE_DIR | unix.LANDLOCK_ACCESS_FS_REMOVE_FILE |
+	unix.LANDLOCK_ACCESS_FS_MAKE_DIR | unix.LANDLOCK_ACCESS_FS_MAKE_REG | unix.LANDLOCK_ACCESS_FS_MAKE_SYM
+
+// restrictReads applies Op.Readable to the locked thread.
 func restrictReads(paths []string) error {
-	attr := unix.LandlockRulesetAttr{Handled_access_fs: unix.LANDLOCK_ACCESS_FS_READ_FILE}
+	return restrict(unix.LANDLOCK_ACCESS_FS_READ_FILE, func(ruleset uintptr) error {
+		for _, path := range paths {
+			if err := allowReads(ruleset, path); err != nil {
+				return fmt.Errorf("%s: %w", path, err)
+			}
+		}
+		return nil
+	})
+}
+
+// restrictWrites applies Op.Writable to the locked thread.
+func (r Runner) restrictWrites(ctx context.Context, dirs []string) error {
+	return restrict(changes, func(ruleset uintptr) error {
+		for _, dir := range dirs {
+			f, err := r.openDir(ctx, dir)
+			if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
+				continue // the program reports it, if it needs the path
+			}
+			if err != nil {
+				return err
+			}
+			if err := errors.Join(allow(ruleset, f, changes), f.Close()); err != nil {
+				return fmt.Errorf("%s: %w", dir, err)
+			}
+		}
+		return nil
+	})
+}
+
+// openDir opens a directory as the Runner's user, because an NFS server may refuse root. If that
+// server hangs, openDir returns when ctx ends.
+func (r Runner) openDir(ctx context.Context, dir string) (*os.File, error) {
+	var f *os.File
+	opened := make(chan error, 1)
+	go func() {
+		opened <- r.Do(func() (err error) {
+			f, err = os.OpenFile(dir, unix.O_PATH|unix.O_DIRECTORY|unix.O_NOFOLLOW, 0)
+			return err
+		})
+	}()
+	select {
+	case err := <-opened:
+		if errors.Is(err, unix.ENOTDIR) {
+			err = fmt.Errorf("%s must be a directory, and not a link to one", dir)
+		}
+		return f, err
+	case <-ctx.Done():
+		return nil, ctx.Err() // the garbage collector closes f
+	}
+}
+
+// restrict takes rights on files from the locked thread and its programs, whatever their
+// capabilities. addRules makes the exceptions. This cannot be undone, and needs Landlock.
+func restrict(rights uint64, addRules func(ruleset uintptr) error) error {
+	attr := unix.LandlockRulesetAttr{Handled_access_fs: rights}
 	ruleset, _, errno := unix.Syscall(unix.SYS_LANDLOCK_CREATE_RULESET, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr), 0)
 	switch errno {
 	case 0:
@@ -29,10 +87,8 @@ func restrictReads(paths []string) error {
 		return errno
 	}
 	defer unix.Close(int(ruleset))
-	for _, path := range paths {
-		if err := allowReads(ruleset, path); err != nil {
-			return fmt.Errorf("%s: %w", path, err)
-		}
+	if err := addRules(ruleset); err != nil {
+		return err
 	}
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
 		return err
@@ -62,7 +118,11 @@ func allowReads(ruleset uintptr, path string) error {
 			return err
 		}
 	}
-	rule := unix.LandlockPathBeneathAttr{Allowed_access: unix.LANDLOCK_ACCESS_FS_READ_FILE, Parent_fd: int32(f.Fd())}
+	return allow(ruleset, f, unix.LANDLOCK_ACCESS_FS_READ_FILE)
+}
+
+func allow(ruleset uintptr, f *os.File, rights uint64) error {
+	rule := unix.LandlockPathBeneathAttr{Allowed_access: rights, Parent_fd: int32(f.Fd())}
 	if _, _, errno := unix.Syscall6(unix.SYS_LANDLOCK_ADD_RULE, ruleset, unix.LANDLOCK_RULE_PATH_BENEATH, uintptr(unsafe.Pointer(&rule)), 0, 0, 0); errno != 0 {
 		return errno
 	}
