@@ -181,8 +181,9 @@ type Primary struct {
 // starts and stops the backup. The caller archives the WAL, and then calls Expire.
 func (r *Repository) Backup(ctx context.Context, full bool, node string, primary *Primary, progress func(string)) error {
 	// --delta compares checksums. The times of files mean nothing, because the node may change.
+	// A resumed backup would share its directory with the interrupted one, whose node may be frozen.
 	op := command.Op{Label: "back up the database", Line: showPercent(progress), Background: true, Argv: append(r.Local.options(1),
-		"backup", "--type=diff", "--delta", "--start-fast", "--no-archive-check", "--no-expire-auto",
+		"backup", "--type=diff", "--delta", "--start-fast", "--no-archive-check", "--no-expire-auto", "--no-resume",
 		"--annotation=node="+node, "--log-level-stderr=detail")}
 	if full {
 		op.Argv[slices.Index(op.Argv, "--type=diff")] = "--type=full"
