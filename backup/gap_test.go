@@ -2,11 +2,13 @@ package backup
 
 import (
 	"fmt"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -99,5 +101,38 @@ func TestBackupCoversTheGapThatItFinds(t *testing.T) {
 	state.Change(backups.Database, func(run *backups.Run) { run.End(n.task.claim, "", "", time.Now()) })
 	if problem := state.Report(true, time.Now()).Problem; strings.Contains(problem, "gap") {
 		t.Errorf("after the backup, the problem is %q", problem)
+	}
+}
+
+// The repository's server is reverted, or the operator has copied the repository too early. The
+// archiver continues where Consul says, and would never miss those segments.
+func TestBackupFollowsWhenTheRepositoryLosesWAL(t *testing.T) {
+	t.Parallel()
+	n, ctx, events := newActiveNode(t, "127.71.4.146"), t.Context(), 0
+	n.journal = func(string, cluster.Epoch, string, any) { events++ }
+	must(t, n.step(ctx))
+	must(t, n.repo.Database.Backup(ctx, true, "a", nil, func(string) {}))
+	n.fillSegment(t)
+	n.update(t, func(s *backups.State) {
+		s.Schedules = map[backups.Task]string{backups.Database: "@every 24h"}
+		s.Change(backups.Database, func(run *backups.Run) { run.Succeeded = time.Now() })
+	})
+	must(t, n.step(ctx))
+	contents := n.repo.mustList(t)
+	isDue := func() bool {
+		n.update(t, func(*backups.State) {})
+		must(t, n.lookForGap(ctx, n.repo, contents, n.seen.Load()))
+		n.update(t, func(*backups.State) {})
+		return n.seen.Load().state.IsDue(backups.Database, nil, time.Now())
+	}
+	if isDue() {
+		t.Fatal("a backup is due, although the archive is complete")
+	}
+
+	segments, err := filepath.Glob(n.repo.Database.Path + "/archive/understudy/*/*/*.zst")
+	must(t, err)
+	must(t, os.Remove(segments[len(segments)-1]))
+	if first, second := isDue(), isDue(); !first || !second || events != 1 {
+		t.Errorf("a backup is due: %t, then %t; got %d events for one gap", first, second, events)
 	}
 }

@@ -283,7 +283,8 @@ func (r *runner) changeRun(ctx context.Context, t backups.Task, claim backups.Ru
 func (r *runner) watchRepository(ctx context.Context) {
 	var next, since time.Time
 	for ; ctx.Err() == nil; _ = wait.Sleep(ctx, tick/4) {
-		state := r.seen.Load().state
+		seen := r.seen.Load()
+		state := seen.state
 		if state.Since.IsZero() || state.Since.Equal(since) && time.Now().Before(next) {
 			continue
 		}
@@ -291,6 +292,9 @@ func (r *runner) watchRepository(ctx context.Context) {
 		repo, contents, err := r.open(try)
 		if err == nil {
 			r.lookForCopy(try, repo, contents)
+			if err := r.lookForGap(try, repo, contents, seen); err != nil {
+				r.host.Log.Info("the archive was not checked for gaps", "error", err)
+			}
 		}
 		cancel()
 		since, next = state.Since, time.Now().Add(checkEvery)
@@ -311,6 +315,31 @@ func (r *runner) lookForCopy(ctx context.Context, repo *Repository, contents Con
 	default:
 		r.foreign.Store(0)
 	}
+}
+
+// lookForGap makes a backup of the database due if the repository has lost archived WAL. Only the
+// node that would take that backup looks. seen must be older than contents.
+func (r *runner) lookForGap(ctx context.Context, repo *Repository, contents Contents, seen *sight) (err error) {
+	info, branch := contents.Database, backups.Branch{Timeline: seen.view.Leader.Timeline}
+	if info.SegmentSize == 0 || seen.state.Worker(backups.Database, seen.view, time.Now()) != r.self {
+		return nil
+	}
+	if branch.History, err = r.pg.Data.History(ctx, branch.Timeline); err != nil {
+		return err
+	}
+	archive, err := repo.Database.Segments(ctx, info, info.SegmentSize)
+	if err != nil {
+		return err
+	}
+	lost, isNew := branch.LostSegment(info.Backups, archive, seen.state.Archive.End, info.SegmentSize)
+	if isNew {
+		_, err = r.reg.Backups.Update(ctx, func(s *backups.State) { isNew = s.NoteGap(seen.state, time.Now()) })
+	}
+	if isNew && err == nil {
+		r.journal(cluster.EventBackup, seen.view.Elected.Epoch,
+			"the archive lacks WAL segment "+lost.Name()+"; later times need a new backup of the database", nil)
+	}
+	return err
 }
 
 // open opens the repository and lists it. If another cluster has taken it over, open turns this

@@ -47,6 +47,38 @@ func (b Branch) GapAfter(base BaseBackup, bases []BaseBackup, files []FileBackup
 	return g, true
 }
 
+// LostSegment returns the first segment that the sorted archive lacks after the start of the
+// branch's last base backup. The archiver had reached end before the archive was listed.
+func (b Branch) LostSegment(bases []BaseBackup, archive []Segment, end wal.Position, size wal.LSN) (lost Segment, found bool) {
+	var from wal.LSN
+	for _, base := range bases {
+		if b.History.Contains(b.Timeline, base.Stop) {
+			from = max(from, base.Start)
+		}
+	}
+	if from == 0 {
+		return lost, false
+	}
+	if lsn, ok := b.Shared(end); ok { // so that missing segments at the end count too
+		archive = append(slices.Clip(archive), b.SegmentAt(lsn, size))
+	}
+	lost, _, found = b.FirstGap(archive, from)
+	return lost, found
+}
+
+// NoteGap records a gap that a listing of the archive has shown, and reports whether it is new.
+// earlier is the state before that listing. A backup that is due, runs or has succeeded since may
+// cover the gap.
+func (s *State) NoteGap(earlier State, now time.Time) bool {
+	run := s.Runs[Database]
+	if run.Succeeded.Before(s.Since) || run.Succeeded.Before(s.Archive.Gap) || run.IsRunning(now) ||
+		!run.Succeeded.Equal(earlier.Runs[Database].Succeeded) {
+		return false
+	}
+	s.Archive.Gap = now
+	return true
+}
+
 // WasIdleUntil reports whether a recovery that has run out of WAL at the gap has reached a time. A
 // backup reads its position up to a second before its time. If the database committed in that
 // second, more commits may lie in the gap.

@@ -79,3 +79,46 @@ func TestAvoidDamage(t *testing.T) {
 		}
 	}
 }
+
+// Timeline 3 has left timeline 2 at 40.
+func TestLostSegment(t *testing.T) {
+	b := Branch{Timeline: 3, History: wal.History{{Timeline: 2, LSN: 40}}}
+	at := func(tl wal.Timeline, lsn wal.LSN) wal.Position { return wal.Position{Timeline: tl, LSN: lsn} }
+	first, abandoned, later := BaseBackup{Start: 17, Stop: at(2, 18)}, BaseBackup{Start: 65, Stop: at(2, 66)}, BaseBackup{Start: 49, Stop: at(3, 50)}
+	withGap := []Segment{{2, 16, 16}, {2, 32, 16}, {3, 48, 16}}
+	for name, c := range map[string]struct {
+		bases   []BaseBackup
+		archive []Segment
+		end     wal.Position
+		want    Segment
+	}{
+		"complete":               {[]BaseBackup{first}, []Segment{{2, 16, 16}, {3, 32, 16}, {3, 48, 16}}, at(3, 48), Segment{}},
+		"just promoted":          {[]BaseBackup{first}, withGap[:2], at(2, 48), Segment{}},
+		"the end is lost":        {[]BaseBackup{first}, withGap[:1], at(3, 48), Segment{3, 32, 16}},
+		"an abandoned backup":    {[]BaseBackup{first, abandoned}, withGap, at(3, 64), Segment{3, 32, 16}},
+		"a backup after the gap": {[]BaseBackup{first, later}, withGap, at(3, 64), Segment{}},
+		"no backup":              {nil, withGap, at(3, 64), Segment{}},
+	} {
+		if got, found := b.LostSegment(c.bases, c.archive, c.end, 16); got != c.want || found != (got != Segment{}) {
+			t.Errorf("%s: got %v, %t", name, got, found)
+		}
+	}
+}
+
+func TestNoteGapLeavesItToANewBackup(t *testing.T) {
+	now := time.Now()
+	earlier := State{Since: now.Add(-3 * time.Hour), Runs: map[Task]Run{Database: {Succeeded: now.Add(-time.Hour)}}}
+	for name, change := range map[string]func(*State, *Run){
+		"":               func(*State, *Run) {},
+		"turned on anew": func(s *State, _ *Run) { s.Since = now },
+		"known":          func(s *State, _ *Run) { s.Archive.Gap = now },
+		"running":        func(_ *State, run *Run) { run.Seen = now },
+		"succeeded":      func(_ *State, run *Run) { run.Succeeded = now },
+	} {
+		s, run := earlier, earlier.Runs[Database]
+		change(&s, &run)
+		if s.Runs = (map[Task]Run{Database: run}); s.NoteGap(earlier, now) != (name == "") {
+			t.Errorf("%q: got %t", name, name != "")
+		}
+	}
+}

@@ -102,7 +102,7 @@ type Archive struct {
 	End     wal.Position  `json:"end"` // of the last archived segment; zero: none yet
 	Epoch   cluster.Epoch `json:"epoch"`
 	Problem string        `json:"problem,omitempty"`
-	Gap     time.Time     `json:"gap,omitzero"` // when WAL was last found deleted before it was archived
+	Gap     time.Time     `json:"gap,omitzero"` // when the archive was last found to lack WAL
 }
 
 // Node is what a manager reports about itself.
