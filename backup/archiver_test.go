@@ -88,6 +88,19 @@ func (n *activeNode) answerWAL(ctx context.Context) {
 	}
 }
 
+// serveWAL is like answerWAL, but first archives the WAL of the newest base backup.
+func (n *activeNode) serveWAL(ctx context.Context) {
+	for wait.Sleep(ctx, 50*time.Millisecond) == nil {
+		state, err := n.reg.Backups.Get(ctx)
+		if asked := state.Runs[backups.WAL]; err == nil && asked.IsRequested() {
+			_ = n.repo.archiveNewestBackup(ctx) // backUpDatabase notices what is missing
+			_, _ = n.reg.Backups.Update(ctx, func(s *backups.State) {
+				s.Change(backups.WAL, func(run *backups.Run) { run.Answered = asked.Requests })
+			})
+		}
+	}
+}
+
 // The repository is lost and created again. The archiver finds it before backups are turned on
 // anew.
 func TestEmptyRepositoryGetsHistory(t *testing.T) {
@@ -175,5 +188,18 @@ func TestTwoNodesArchiveASwitchedSegment(t *testing.T) {
 	must(t, n.repo.Database.Push(ctx, former))
 	if err := archive(); !strings.Contains(errorText(err), "different checksum") {
 		t.Errorf("the records differ: got %v, want a refusal", err)
+	}
+}
+
+// The repository has moved to another server, and this node still has the former one mounted. So
+// the active node archives where this node cannot see it.
+func TestBackupFailsWithoutItsWAL(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.4.147")
+	go n.answerWAL(t.Context())
+	must(t, n.repo.Database.Push(t.Context(), n.pg.Backups.WALFile("00000002.history")))
+	_, err := n.backUpDatabase(t.Context(), n.repo, Contents{}, n.task)
+	if !strings.Contains(errorText(err), "lacks its WAL") {
+		t.Errorf("no restore can use the backup, and the error is %v", err)
 	}
 }

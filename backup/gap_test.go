@@ -89,7 +89,7 @@ func TestBackupCoversTheGapThatItFinds(t *testing.T) {
 		s.Schedules = map[backups.Task]string{backups.Database: backups.Off}
 		s.Archive.Gap = time.Now()
 	})
-	go n.answerWAL(ctx)
+	go n.serveWAL(ctx)
 	_, err := n.backUpDatabase(ctx, n.repo, Contents{}, n.task)
 	must(t, err)
 

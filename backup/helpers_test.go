@@ -1,6 +1,8 @@
 package backup
 
 import (
+	"context"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -66,13 +68,21 @@ func (r *Repository) saveFiles(t *testing.T, at time.Time) {
 func (r *Repository) saveDatabase(t *testing.T) {
 	t.Helper()
 	must(t, r.Database.Backup(t.Context(), true, "a", nil, func(string) {}))
-	info, err := r.Database.Info(t.Context())
-	must(t, err)
+	must(t, r.archiveNewestBackup(t.Context()))
+}
+
+// archiveNewestBackup pushes the WAL that the newest base backup needs.
+func (r *Repository) archiveNewestBackup(ctx context.Context) error {
+	info, err := r.Database.Info(ctx)
+	if err != nil || len(info.Backups) == 0 {
+		return err
+	}
 	base := info.Backups[len(info.Backups)-1]
 	branch, dir := backups.Branch{Timeline: base.Stop.Timeline}, filepath.Join(r.Database.Local.DataDir, "pg_wal")
 	for s := branch.SegmentAt(base.Start, defaultSegmentSize); s.Start < base.Stop.LSN; s.Start += s.Size {
-		must(t, r.Database.Push(t.Context(), filepath.Join(dir, s.Name())))
+		err = errors.Join(err, r.Database.Push(ctx, filepath.Join(dir, s.Name())))
 	}
+	return err
 }
 
 // firstSegment returns the oldest segment in pg_wal.

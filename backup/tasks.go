@@ -143,7 +143,7 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		return "", cmp.Or(err, errors.New("the repository does not list the new backup"))
 	}
 	b := info.Backups[len(info.Backups)-1]
-	if _, _, err := repo.Database.Branch(ctx, info, b.Stop.Timeline); err != nil {
+	if err := repo.checkUsable(ctx, info, b); err != nil {
 		return "", fmt.Errorf("no restore can use backup %s: %w; check the repository, and run 'understudy backup create'", b.ID, err)
 	}
 	result, damagedOn := fmt.Sprintf("%s, %s stored for %s", b.ID, cluster.FormatBytes(b.Stored), cluster.FormatBytes(b.Size)), ""
@@ -154,6 +154,20 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		return result, err // older backups may have the only good copies of those pages
 	}
 	return result, repo.Database.Expire(ctx)
+}
+
+// checkUsable fails unless the repository has the history and the WAL of a base backup. The active
+// node has archived them, but its mount may lead to another disk than this node's.
+func (r *Repository) checkUsable(ctx context.Context, info pgbackrest.Info, b backups.BaseBackup) error {
+	branch, _, err := r.Database.Branch(ctx, info, b.Stop.Timeline)
+	if err != nil || info.SegmentSize == 0 {
+		return err
+	}
+	archive, err := r.Database.Segments(ctx, info, info.SegmentSize)
+	if err == nil && backups.MarkLackingWAL([]backups.BaseBackup{b}, branch, archive)[0].LacksWAL {
+		return errors.New("the archive lacks its WAL, so the managers may not see the same repository")
+	}
+	return err
 }
 
 // filesTimeout is how long a node waits for the files that it lacks.

@@ -24,7 +24,7 @@ import (
 func TestRequestedBackupIsFull(t *testing.T) {
 	t.Parallel()
 	n, ctx := newActiveNode(t, "127.71.5.1"), t.Context()
-	go n.answerWAL(ctx)
+	go n.serveWAL(ctx)
 	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
 	n.repo.saveDatabase(t)
 	n.task.claim = backups.Run{Requests: 1}
@@ -39,7 +39,7 @@ func TestRequestedBackupIsFull(t *testing.T) {
 func TestBackupAfterFailedVerifyIsFull(t *testing.T) {
 	t.Parallel()
 	n, ctx := newActiveNode(t, "127.71.5.5"), t.Context()
-	go n.answerWAL(ctx)
+	go n.serveWAL(ctx)
 	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
 	n.repo.saveDatabase(t)
 	must(t, os.Truncate(n.repo.Database.Path+"/backup/understudy/latest/bundle/1", 100))
@@ -59,7 +59,7 @@ func TestBackupAfterFailedVerifyIsFull(t *testing.T) {
 func TestOldBackupsExpireOnlyWhenTheNewOneIsUsable(t *testing.T) {
 	t.Parallel()
 	n, ctx := newActiveNode(t, "127.71.5.19"), t.Context()
-	go n.answerWAL(ctx)
+	go n.serveWAL(ctx)
 	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
 	// pgBackRest dates a backup by the database's clock.
 	n.execute(t, "alter function pg_catalog.clock_timestamp rename to real_time")
@@ -84,7 +84,7 @@ func TestOldBackupsExpireOnlyWhenTheNewOneIsUsable(t *testing.T) {
 func TestDamagedPagesAreReportedAndKeepOldBackups(t *testing.T) {
 	t.Parallel()
 	n, ctx := newActiveNode(t, "127.71.5.31", pgtest.DataChecksums), t.Context()
-	go n.answerWAL(ctx)
+	go n.serveWAL(ctx)
 	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
 	n.execute(t, "select pg_create_physical_replication_slot('keep', true)")
 	n.execute(t, "create table t as select 'row' x")
