@@ -49,7 +49,9 @@ func (s *Settings) overrides() (problems []Problem) {
 			continue
 		}
 		want, fixed := ours[line.name]
-		overruled := slices.ContainsFunc(lines[i+1:], func(l confLine) bool { return l.name == line.name || l.name == ourFiles && !isTrigger })
+		overruled := slices.ContainsFunc(lines[i+1:], func(l confLine) bool {
+			return l.name == line.name || l.name == ourFiles && !isTrigger && (fixed || l.file == s.cfg.dynamicFile())
+		})
 		if !overruled && (!fixed || normalValue(line.value) != normalValue(want)) {
 			problems = append(problems, Problem{
 				fmt.Sprintf("line %d of %s sets %s, which understudy manages", line.number, line.file, line.name), "remove that line"})
@@ -108,7 +110,7 @@ func normalValue(v string) string {
 	return v
 }
 
-// ourFiles is the name of the confLine that stands for the dynamic and the static file.
+// ourFiles is the name of the confLine that stands for the dynamic or the static file.
 const ourFiles = "(understudy)"
 
 // maxIncludeDepth is PostgreSQL's limit.
@@ -117,11 +119,11 @@ const maxIncludeDepth = 10
 // readConf returns the settings of a file and of those that it includes, in PostgreSQL's order. It
 // skips what it cannot read or parse, which PostgreSQL reports itself.
 func (s *Settings) readConf(file string, depth int) (lines []confLine) {
-	if file == s.cfg.staticFile() {
-		return []confLine{{setting: setting{name: ourFiles}}}
+	if file == s.cfg.staticFile() || file == s.cfg.dynamicFile() {
+		return []confLine{{setting: setting{name: ourFiles}, file: file}}
 	}
 	text, err := s.user.ReadFile(file)
-	if err != nil || depth > maxIncludeDepth || file == s.cfg.dynamicFile() {
+	if err != nil || depth > maxIncludeDepth {
 		return nil
 	}
 	for i, line := range strings.Split(string(text), "\n") {
@@ -148,7 +150,7 @@ func (s *Settings) readConf(file string, depth int) (lines []confLine) {
 // confFilesIn returns the files that include_dir reads, or will read after Prepare.
 func (s *Settings) confFilesIn(dir string) (files []string) {
 	if dir == s.cfg.confDir() {
-		files = append(files, s.cfg.staticFile())
+		files = append(files, s.cfg.dynamicFile(), s.cfg.staticFile())
 	}
 	var entries []os.DirEntry
 	_ = s.user.Do(func() (err error) { entries, err = os.ReadDir(dir); return err })

@@ -68,16 +68,18 @@ func TestPreflightNamesLinesThatOverrideOurSettings(t *testing.T) {
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	etc := filepath.Dir(a.ConfigFile)
 	for file, text := range map[string]string{
-		"conf.d/tuning.conf": "wal_log_hints = off\n",
-		"conf.d/zz.conf":     "hot_standby = off\nssl = off\n",
-		"conf.d/zz.conf.bak": "wal_level = minimal\n",
-		"old standby.conf":   "# left over\nprimary_conninfo = 'host=old password=secret'\n",
+		"conf.d/tuning.conf":           "wal_log_hints = off\n",
+		"conf.d/understudy-local.conf": "wal_log_hints = off\nsynchronous_standby_names = ''\n", // between our two files
+		"conf.d/zz.conf":               "hot_standby = off\nssl = off\n",
+		"conf.d/zz.conf.bak":           "wal_level = minimal\n",
+		"old standby.conf":             "# left over\nprimary_conninfo = 'host=old password=secret'\n",
 	} {
 		must(t, os.WriteFile(filepath.Join(etc, file), []byte(text), 0o644))
 	}
 	line := a.surround(t, "full_page_writes = off\n", "  Fsync off# fast\ninclude 'old standby.conf'\ninclude_if_exists = 'none'\n"+
 		"#wal_level = minimal\nwal_level='logical' # as ours\nssl = true\nlisten_addresses = '*'\nwork_mem = 8MB\n")
 	want := []string{
+		"line 2 of " + etc + "/conf.d/understudy-local.conf sets synchronous_standby_names",
 		"line 1 of " + etc + "/conf.d/zz.conf sets hot_standby",
 		fmt.Sprintf("line %d of %s sets fsync", line, a.ConfigFile),
 		"line 2 of " + etc + "/old standby.conf sets primary_conninfo",
