@@ -71,7 +71,12 @@ func examine(c *urfave.Context) []finding {
 		return findings
 	}
 	if h.Record.Node.Name == "" {
-		return append(findings, outcome("this host can start or join a cluster", membership.Preflight(c.Context, h))...)
+		err := membership.Preflight(c.Context, h)
+		findings = append(findings, outcome("this host can start or join a cluster", err)...)
+		if err == nil && h.Record.Node.Kind == cluster.Manager && errors.Is(membership.CheckUnlogged(c.Context, h), membership.ErrUnlogged) {
+			findings = append(findings, finding{Result: "advice", Text: "'cluster start' would refuse: " + membership.ErrUnlogged.Error() + "."})
+		}
+		return findings
 	}
 	if h.Record.Member && !h.Record.Removed {
 		findings = append(findings, outcome("this host's daemons run", checkDaemons(c.Context, h))...)

@@ -57,7 +57,7 @@ func (s starting) check(ctx context.Context) error {
 	if err := preflight(ctx, s.h); err != nil {
 		return err
 	}
-	if err := s.checkUnlogged(ctx); err != nil {
+	if err := CheckUnlogged(ctx, s.h); err != nil && (!s.discardUnlogged || !errors.Is(err, ErrUnlogged)) {
 		return err
 	}
 	if s.h.Record.Info.ID == "" {
@@ -68,20 +68,23 @@ func (s starting) check(ctx context.Context) error {
 	return nil
 }
 
-// checkUnlogged refuses a database that would lose rows when it first starts as a standby.
-func (s starting) checkUnlogged(ctx context.Context) error {
-	pg, err := s.h.Postgres()
+// ErrUnlogged means that the database would lose rows when it first starts as a standby.
+var ErrUnlogged = errors.New("the database has UNLOGGED tables with rows, and a cluster empties those at every start of PostgreSQL. " +
+	"Find them in each database with \"select oid::regclass from pg_class where relpersistence = 'u' and relkind = 'r'\". " +
+	"Keep their rows with 'ALTER TABLE ... SET LOGGED', or add --discard-unlogged. " +
+	"Do not change the tables in the schema " + pgrepl.JobsSchema + "; their rows may be discarded")
+
+// CheckUnlogged returns ErrUnlogged if this host's database has such tables.
+func CheckUnlogged(ctx context.Context, h *node.Host) error {
+	pg, err := h.Postgres()
 	if err != nil {
 		return err
 	}
 	defer pg.Close()
-	if n, err := pg.Setup.CountUnlogged(ctx, s.h.Config.JobsDatabase); err != nil || n == 0 || s.discardUnlogged {
+	if n, err := pg.Setup.CountUnlogged(ctx, h.Config.JobsDatabase); err != nil || n == 0 {
 		return err
 	}
-	return errors.New("the database has UNLOGGED tables with rows, and a cluster empties those at every start of PostgreSQL. " +
-		"Find them in each database with \"select oid::regclass from pg_class where relpersistence = 'u' and relkind = 'r'\". " +
-		"Keep their rows with 'ALTER TABLE ... SET LOGGED', or add --discard-unlogged. " +
-		"Do not change the tables in the schema " + pgrepl.JobsSchema + "; their rows may be discarded")
+	return ErrUnlogged
 }
 
 func (s starting) authority(context.Context) error {
