@@ -10,6 +10,8 @@ import (
 // spareDisk drops a primary's unused slots for standbys and exports if they are about to fill the
 // disk, and reports whether it did. That costs a clone, as max_slot_wal_keep_size would a little
 // later. PostgreSQL removes the WAL only at its next checkpoint, so max_wal_size must still fit.
+//
+// A new slot begins at the last checkpoint. Only older slots go, or EnsureSlots would never end.
 func (r *Replication) spareDisk(ctx context.Context) bool {
 	var free int64
 	var dropped []string
@@ -19,12 +21,13 @@ func (r *Replication) spareDisk(ctx context.Context) bool {
 			select slot_name, pg_drop_replication_slot(slot_name) from pg_replication_slots
 			where not active and slot_name in (select slot_name `+ourSlots+` union select slot_name `+divergenceSlots+`)
 			and pg_current_wal_lsn() - restart_lsn > greatest($1::bigint, pg_size_bytes(current_setting('wal_keep_size')))
+			and restart_lsn < (select redo_lsn from pg_control_checkpoint())
 			and $1::bigint < pg_size_bytes(current_setting('max_wal_size'))) dropped`, []any{free}, &dropped)
 	}
 	if err != nil {
 		r.cfg.Logger.Warn("room for WAL not checked", "error", err)
 	} else if len(dropped) > 0 {
-		r.cfg.Logger.Warn("the disk is nearly full, so the WAL for missing standbys is released; they will be cloned",
+		r.cfg.Logger.Warn("the disk is nearly full, so unused slots release their WAL; a missing standby may need a clone",
 			"slots", dropped, "free", megabytes(free))
 	}
 	return err == nil && len(dropped) > 0

@@ -1,12 +1,14 @@
 package pgrepl_test
 
 import (
+	"context"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -35,10 +37,8 @@ func TestCheckRoomForWAL(t *testing.T) {
 	check("10TB", "1GB", "")
 }
 
-// The disk has less room than max_slot_wal_keep_size, and node-b is off. Mounting it needs root.
-func TestSlotsOfAMissingStandbyDoNotFillTheDisk(t *testing.T) {
-	t.Parallel()
-	ctx := ctxOf(t)
+// primaryOnSmallDisk has room for about twelve segments of WAL. Mounting its disk needs root.
+func primaryOnSmallDisk(t *testing.T, maxWALSize string) *node {
 	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	parent, kept := filepath.Dir(a.Instance.DataDir), a.Instance.Root+"/kept"
 	must(t, os.Rename(a.Instance.DataDir, kept))
@@ -47,20 +47,42 @@ func TestSlotsOfAMissingStandbyDoNotFillTheDisk(t *testing.T) {
 	a.Own(t, parent)
 	must(t, exec.Command("cp", "-a", kept, a.Instance.DataDir).Run())
 	activate(t, a)
-	for _, setting := range []string{"wal_keep_size = '16MB'", "min_wal_size = '32MB'", "max_wal_size = '64MB'"} {
+	for _, setting := range []string{"wal_keep_size = '16MB'", "min_wal_size = '32MB'", "max_wal_size = '" + maxWALSize + "'"} {
 		a.sql(t, "alter system set "+setting)
 	}
 	a.sql(t, "select pg_reload_conf()")
+	return a
+}
+
+const fillSegmentSQL = "select pg_switch_wal() from (select pg_logical_emit_message(false, 'x', 'y')) x"
+
+// The disk has less room than max_slot_wal_keep_size, and node-b is off.
+func TestSlotsOfAMissingStandbyDoNotFillTheDisk(t *testing.T) {
+	t.Parallel()
+	a, ctx := primaryOnSmallDisk(t, "64MB"), ctxOf(t)
 	must(t, a.Divergence.Keep(ctx))
 	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 	const slot = "select restart_lsn::text from pg_replication_slots where slot_name = 'understudy_1_node_b'"
 	first := a.query(t, slot)
 	for segment := range 24 {
-		a.sql(t, "select pg_switch_wal() from (select pg_logical_emit_message(false, 'x', 'y')) x")
+		a.sql(t, fillSegmentSQL)
 		a.sql(t, "checkpoint")
 		must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 		if now := a.query(t, slot); segment < 6 && now != first {
 			t.Fatalf("the slot was released after %d segments, while the disk had room", segment+1)
 		}
 	}
+}
+
+// A new slot begins at the last checkpoint, however much WAL has followed. A promotion waits for it.
+func TestSlotsAreCreatedOnANearlyFullDisk(t *testing.T) {
+	t.Parallel()
+	a := primaryOnSmallDisk(t, "1GB")
+	a.sql(t, "checkpoint")
+	for range 8 {
+		a.sql(t, fillSegmentSQL)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
 }
