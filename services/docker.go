@@ -62,8 +62,16 @@ func (d Definition) RunsDocker() bool {
 
 // Runs reports whether the unit runs Docker, and names the container or its Compose project.
 func (d Definition) Runs(c Container) bool {
-	return d.RunsDocker() && (c.Project != "" && c.Project == d.Dir || slices.ContainsFunc(d.Command[1:], func(word string) bool {
-		word = word[strings.Index(word, "=")+1:] // as in --name=shop
+	if !d.RunsDocker() {
+		return false
+	}
+	// The other words of "docker run" may name an image, or a container that this one connects to.
+	if i := slices.Index(d.Command, "run"); i >= 0 && !slices.ContainsFunc(d.Command[:i], isCompose) {
+		line := strings.Join(d.Command[i:], " ") + " "
+		return strings.Contains(line, " --name "+c.Name+" ") || strings.Contains(line, " --name="+c.Name+" ")
+	}
+	return c.Project != "" && c.Project == d.Dir || slices.ContainsFunc(d.Command[1:], func(word string) bool {
+		word = word[strings.Index(word, "=")+1:] // as in --file=compose.yaml
 		if word == c.Name {
 			return true
 		}
@@ -71,5 +79,7 @@ func (d Definition) Runs(c Container) bool {
 			word = path.Join("/", d.Dir, word)
 		}
 		return path.Clean(word) == c.Project || path.Dir(word) == c.Project
-	}))
+	})
 }
+
+func isCompose(word string) bool { return strings.TrimPrefix(path.Base(word), "docker-") == "compose" }
