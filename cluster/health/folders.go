@@ -12,7 +12,7 @@ func (j *judge) unreadFolders(n Node) {
 	listed, files := n.Report.Vitals.Folders, n.Report.Files
 	if len(listed) > 0 && !files.At.IsZero() && n.Kind.RunsApplication() && !maps.EqualFunc(listed, files.Folders, slices.Equal) {
 		j.add(Config, n.Name, Warning, "See \"Add a folder\" or \"Change the ignore patterns\" in docs/guides/files.md.",
-			"files: in understudy.yaml on %s has changed, but file-sync has not been restarted, so a failover can lose files", n.Name).addCauses("files")
+			"file-sync on %s has not read the changed folders in understudy.yaml, so a failover can lose files", n.Name).addCauses("files")
 	}
 }
 
@@ -27,7 +27,7 @@ func (j *judge) ignores(n Node) {
 		if patterns, listed := active[folder]; listed && !slices.Equal(own[folder], patterns) {
 			j.add(Config, n.Name, Warning, "Make ignore: the same in understudy.yaml of all managers; "+
 				"see \"Change the ignore patterns\" in docs/guides/files.md.",
-				"%s has other ignore patterns than %s for %s, so a failover can lose files", n.Name, j.active, folder).addCauses("ignore")
+				"%s and %s have different ignore patterns for %s, so a failover can lose files", n.Name, j.active, folder).addCauses("ignore")
 			return
 		}
 	}
