@@ -37,7 +37,7 @@ func divergenceCommand() *urfave.Command {
 					"example: understudy divergence export --format sql --output lost.sql 20261121T081500Z-beta-epoch5"},
 			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the transactions that have none", ArgsUsage: "ID",
 				Flags: []urfave.Flag{jsonFlag(),
-					&urfave.BoolFlag{Name: "yes", Usage: "apply the changes (default: dry run)"},
+					&urfave.BoolFlag{Name: "yes", Usage: "apply the changes (default: a dry run, which locks the same rows)"},
 					&urfave.BoolFlag{Name: "allow-broken-references",
 						Usage: "apply even if an insert or a change of a key is left out, the export is incomplete, " +
 							"or a foreign key is violated; rows may then refer to the wrong row"},
@@ -45,7 +45,8 @@ func divergenceCommand() *urfave.Command {
 				Action: onMember(applyDivergence, "ID"),
 				UsageText: "understudy divergence apply [--yes] [--allow-broken-references] [--json] ID\n\n" +
 					"Run this on the active node. The command skips each transaction that has a conflict.\n" +
-					"With --yes, the exit code is 1 if it skipped any.\n\n" +
+					"With --yes, the exit code is 1 if it skipped any.\n" +
+					"Stop the application first. Even a dry run locks rows, and can block or abort its writes.\n\n" +
 					"example: understudy divergence apply 20261121T081500Z-beta-epoch5"},
 		},
 	}
@@ -338,6 +339,11 @@ func printReport(w io.Writer, r divergence.Report) {
 		if len(r.Conflicts) == 0 { // otherwise the export has rows that are nowhere else
 			fmt.Fprintln(w, "The export raises an alarm until you delete its folder; 'understudy cluster check' says where.")
 		}
+		return
+	}
+	if r.Applied == 0 && len(r.Conflicts) > 0 {
+		fmt.Fprintf(w, "0 would be applied, %d conflicts; nothing was changed. Resolve them, "+
+			"or edit the output of 'understudy divergence export --format sql ID'\n", len(r.Conflicts))
 		return
 	}
 	flags := "--yes"

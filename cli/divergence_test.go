@@ -30,3 +30,11 @@ func TestShowPrintsNoControlCharacters(t *testing.T) {
 		t.Errorf("divergence show prints %q", &text)
 	}
 }
+
+func TestDryRunSuggestsNoFlagsIfNothingFits(t *testing.T) {
+	var text strings.Builder
+	printReport(&text, divergence.Report{Conflicts: make([]divergence.Conflict, 1), Risks: []string{"an insert is left out"}})
+	if strings.Contains(text.String(), "--yes") || !strings.Contains(text.String(), "divergence export --format sql") {
+		t.Errorf("divergence apply prints:\n%s", &text)
+	}
+}
