@@ -133,7 +133,8 @@ func (j *judge) offline(n Node) {
 func (j *judge) cluster() {
 	const network = "Check the network and the other hosts. The cluster heals by itself."
 	switch {
-	case j.CutOff != "" && j.active != "":
+	// In a heal, this node can reach the majority's active node before its own verdict changes.
+	case j.CutOff != "" && (j.active == j.Self || j.Node(j.active).Report.Mode == cluster.AtRiskMode):
 		j.add(CutOff, "", Critical, network, "%s serves a minority partition, and its writes are at risk: %s", j.active, j.CutOff).addCauses("serving")
 		j.address()
 	case j.CutOff != "":

@@ -161,3 +161,14 @@ func TestAlarms(t *testing.T) {
 		}
 	}
 }
+
+// When the network heals, a node reaches the majority's active node before its own verdict changes.
+func TestCutOffNodeDoesNotCallTheMajorityAMinority(t *testing.T) {
+	for mode, want := range map[cluster.Mode]string{cluster.MajorityMode: "b is cut off", cluster.AtRiskMode: "a serves a minority"} {
+		s := healthy()
+		s.Self, s.CutOff, s.Nodes[0].Report.Mode = "b", "alone", mode
+		if got := Alarms(s)[0].Text; !strings.HasPrefix(got, want) {
+			t.Errorf("a is in the mode %s: got %q, want %q", mode, got, want)
+		}
+	}
+}
