@@ -324,6 +324,9 @@ func invalidReason(b Ballot, a Answer) string {
 	case aborted != "":
 		return aborted
 	case b.View.Info != nil && a.SystemID != b.View.Info.SystemID:
+		if a.SystemID == "" { // as just after a boot
+			return "the system identifier of its database is not known yet"
+		}
 		return "it has a different database, with system identifier " + a.SystemID
 	}
 	return ""

@@ -295,3 +295,11 @@ func threeManagers() cluster.View {
 	}
 	return v
 }
+
+func TestUnknownDatabaseIsNotCalledDifferent(t *testing.T) {
+	b := healthyTrio()
+	b.Answers[1].SystemID = ""
+	if got := invalidReason(b, b.Answers[1]); !strings.Contains(got, "not known yet") {
+		t.Errorf("got %q", got)
+	}
+}
