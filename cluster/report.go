@@ -18,6 +18,9 @@ const (
 	Isolated       Verdict = "isolated"  // cut off, and no outside host answers, or the majority has another CA
 )
 
+// OtherCA ends the reason of a verdict if the other voters have another CA.
+const OtherCA = "have another CA; this node may have been removed"
+
 // IsCutOff reports whether the node is known to be cut off from the majority.
 func (v Verdict) IsCutOff() bool { return v == Minority || v == Isolated }
 

@@ -171,7 +171,7 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 		return j.majorityAnswers(now, after/5, before, answer)
 	case reached+otherCA >= needed:
 		j.lastMajority = now
-		return j.as(cluster.Isolated, fmt.Sprintf("%s, and %d have another CA; this node may have been removed", answer, otherCA))
+		return j.as(cluster.Isolated, fmt.Sprintf("%s, and %d %s", answer, otherCA, cluster.OtherCA))
 	case c.RaftLeader == cluster.Unknown:
 		j.lastMajority = now
 		return j.as(cluster.Undecided, answer+", and the local Consul agent cannot be asked for a leader")

@@ -131,7 +131,10 @@ func (j *judge) offline(n Node) {
 }
 
 func (j *judge) cluster() {
-	const network = "Check the network and the other hosts. The cluster heals by itself."
+	network := "Check the network and the other hosts. The cluster heals by itself."
+	if strings.HasSuffix(j.CutOff, cluster.OtherCA) {
+		network = "This does not heal by itself. See \"A host is from before a new CA\" in docs/guides/troubleshooting.md."
+	}
 	switch {
 	// In a heal, this node can reach the majority's active node before its own verdict changes.
 	case j.CutOff != "" && (j.active == j.Self || j.Node(j.active).Report.Mode == cluster.AtRiskMode):

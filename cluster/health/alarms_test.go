@@ -172,3 +172,11 @@ func TestCutOffNodeDoesNotCallTheMajorityAMinority(t *testing.T) {
 		}
 	}
 }
+
+func TestAnotherCADoesNotHealByItself(t *testing.T) {
+	s := healthy()
+	s.Self, s.CutOff = "b", "1 of 3 voters answer, and 2 have another CA; this node may have been removed"
+	if got := Alarms(s)[0].Remedy; !strings.Contains(got, "A host is from before a new CA") {
+		t.Errorf("got %q", got)
+	}
+}
