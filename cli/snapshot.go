@@ -57,7 +57,7 @@ func restoreSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
 		p = &restore.Progress{What: what, Began: time.Now(), Former: p.Former}
 	}
 	fmt.Fprintf(out(c), "The snapshot is from %s, by understudy %s with PostgreSQL %d.\n"+
-		"It replaces the database and the files of this host. The present ones are kept.\n",
+		"It replaces the database, the files and the configuration of this host. The present ones are kept.\n",
 		formatTime(s.Created), cluster.OneLine(s.Understudy), s.Postgres)
 	h.WarnOfUnlisted(s.Files)
 	h.WarnOfUnsaved(s.Files)
