@@ -65,6 +65,9 @@ linters:
       # Runs the hooks of root's understudy.yaml, and the commands that remote.Find allows.
       - path: ^monitor/(channel/hook|remote/run)\.go$
         text: ^G(204|702)
+      # Runs docker with the IDs that it has listed, without a shell.
+      - path: ^services/docker\.go$
+        text: ^G204
       # Runs address_command of root's understudy.yaml, without a shell.
       - path: ^address/command\.go$
         text: ^G204
