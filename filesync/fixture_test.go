@@ -14,6 +14,7 @@ import (
 	"log/slog"
 	"maps"
 	"math/big"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -251,6 +252,11 @@ func (s *testNode) run() {
 			s.t.Errorf("%s: follow: %v", s.name, err)
 		}
 		e.Close()
+		// A program that another test is just starting holds a copy of the listener until its exec.
+		eventually(s.t, "the port is closed", func() bool {
+			c, err := net.DialTimeout("tcp", e.opts.Listen, time.Second)
+			return err != nil || c.Close() != nil
+		})
 	})
 	s.t.Cleanup(s.stop)
 }
