@@ -239,8 +239,9 @@ type reply struct {
 // former active node is missing. That node is probably dead. The remaining requests continue, so
 // that a node which is still open learns of the election.
 //
-// It never stops before the target of a hand-over has answered. If it suspects a minority, it waits
-// for all nodes, and counts a silent node as one that serves it.
+// It never stops before the target of a hand-over has answered. The ordinary election after a slow
+// hand-over does not know that target, so it ignores answerGrace. If it suspects a minority, it
+// waits for all nodes, and counts a silent node as one that serves it.
 func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent []election.Rejected) {
 	missing := slices.DeleteFunc(b.View.Managers(), func(name string) bool {
 		return slices.ContainsFunc(b.Answers, func(a election.Answer) bool { return a.Node == name })
@@ -252,6 +253,8 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 	waiting := e.currentWait()
 	waitForAll := waiting.Suspects(time.Now(), b.View, e.describe())
 	wasOpen := b.View.Elected.Epoch <= b.View.Sync.Epoch
+	handingOver := b.View.Leader.HandingOver && b.View.Leader.Epoch == b.View.Elected.Epoch
+	targetUnknown := handingOver && !slices.Contains(b.Exclude, e.Node)
 	grace := time.NewTimer(answerGrace)
 	defer grace.Stop()
 	for late := false; len(missing) > 0; {
@@ -268,7 +271,7 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 				answers = append(answers, waiting.ForSilent(time.Now(), b.View, r.from))
 			}
 		case <-grace.C:
-			late = true
+			late = !targetUnknown
 		}
 		soFar := b
 		soFar.Answers = slices.Concat(b.Answers, answers)
