@@ -22,7 +22,7 @@ export UNDERSTUDY_LAB_RELEASE := $(RELEASE)
 
 PROGRAMS := understudy address-keeper check-runner handler-runner consul-watcher file-sync postgres-helper config-helper backup-runner job-runner monitor
 
-.PHONY: help setup build package check test e2e e2e-admin e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
+.PHONY: help setup build package check test e2e e2e-admin e2e-long e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade lab vet rigs fuzz sim sim-files sim-mutants demo bench bench-rejoin bench-restore chaos clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## /{printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -52,10 +52,12 @@ check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 
 	@packaging/long-lines
 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
-check test e2e e2e-admin e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
+check test e2e e2e-admin e2e-long e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
 # Continuous integration has no time for these tests of test/e2e, packaging and services. "make e2e-admin" runs them.
 export ADMIN_TESTS := TestCertificates|TestNewCA|TestSecrets|TestInterrupts|TestTeardown|TestFailedJoin|TestSnapshots|TestPackages|TestDocker
+# Nor for these of test/e2e and filesync. "make e2e-long" runs them.
+export LONG_TESTS := TestScenarios|TestASparseFileOf10GB
 
 test: PURPOSES := test
 test: build vet ## all tests but the mutants and those of the e2e targets, and 2,000 seeds, half of 3 nodes and half of 5; PACKAGES=./node/... selects packages
@@ -75,6 +77,10 @@ e2e: build package ## the life of a cluster on whole machines, from git clone to
 e2e-admin: build ## an administrator's rare tasks: new keys, interrupted joins, teardown, snapshots, packages, Docker (as root)
 	@packaging/setup test admin
 	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./packaging ./services -run '^($(ADMIN_TESTS))$$'
+
+e2e-long: build ## the acceptance scenarios on a dev cluster, and a sparse file of 10 GB (as root)
+	@packaging/setup test
+	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./filesync -run '^($(LONG_TESTS))$$'
 
 e2e-backups: build ## the package backup; backups through ten failovers, on S3, and with bad input (as root)
 	@packaging/setup test
