@@ -308,6 +308,21 @@ func TestAReportWithAnInvalidTimeIsRefused(t *testing.T) {
 	}
 }
 
+// By default, Go reads 10 MiB of headers, whatever the limit of the body is.
+func TestTheHeadersOfAnAnswerAreLimited(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Padding", strings.Repeat("x", 2<<20))
+		_, _ = w.Write([]byte("{}"))
+	}))
+	defer server.Close()
+	client := api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	port := server.Listener.Addr().(*net.TCPAddr).Port
+	_, err := client.Report(t.Context(), cluster.Node{Name: "r1", Kind: cluster.Runner, Address: "127.0.0.1", Ports: cluster.Ports{API: port}})
+	if err == nil || !strings.Contains(err.Error(), "headers exceeded") {
+		t.Errorf("got %v", err)
+	}
+}
+
 // An error is printed on an operator's terminal, and a runner chooses its own status line.
 func TestAStatusLineIsNotPrinted(t *testing.T) {
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

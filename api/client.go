@@ -93,6 +93,7 @@ const handshakeTimeout = 5 * time.Second
 func newClient(t *http.Transport) *Client {
 	t.DialContext, t.TLSHandshakeTimeout = dialer.DialContext, handshakeTimeout
 	t.MaxIdleConnsPerHost, t.IdleConnTimeout = 2, 5*time.Minute
+	t.MaxResponseHeaderBytes = maxHeader
 	return &Client{&http.Client{
 		Transport: t,
 		// Do not follow redirects. If another node has become active, it must not hand over in place of
