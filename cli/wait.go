@@ -44,13 +44,8 @@ func waitNodes(c *urfave.Context) error {
 	if err != nil {
 		return err
 	}
-	if len(names) == 0 {
-		names = slices.Sorted(maps.Keys(view.Nodes))
-	}
-	for _, name := range names {
-		if _, ok := view.Nodes[name]; !ok {
-			return unknownNode(name)
-		}
+	if names, err = nodesToWaitFor(view, names); err != nil {
+		return err
 	}
 	from, err := active(view)
 	if err != nil {
@@ -64,6 +59,20 @@ func waitNodes(c *urfave.Context) error {
 		others := slices.DeleteFunc(names, func(name string) bool { return name == from.Name || view.Nodes[name].Kind == cluster.Witness })
 		return m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: len(others), Nodes: others, Full: true})
 	})
+}
+
+// nodesToWaitFor returns the named members, or all of them. It drops repeated names, because each
+// costs a request per round, and a viewer of the dashboard may send thousands.
+func nodesToWaitFor(view cluster.View, names []string) ([]string, error) {
+	if len(names) == 0 {
+		return slices.Sorted(maps.Keys(view.Nodes)), nil
+	}
+	for _, name := range names {
+		if _, ok := view.Nodes[name]; !ok {
+			return nil, unknownNode(name)
+		}
+	}
+	return slices.Compact(slices.Sorted(slices.Values(names))), nil
 }
 
 // waitForCatchUp waits until the nodes have replayed the active node's current WAL and keep up with

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -8,6 +9,18 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
+
+func TestWaitAsksEachNodeOnce(t *testing.T) {
+	view := cluster.View{Nodes: map[string]cluster.Node{"a": {}, "b": {}, "c": {}}}
+	for want, names := range map[string][]string{"a b c": nil, "a b": slices.Repeat([]string{"b", "a"}, 1000)} {
+		if got, err := nodesToWaitFor(view, names); err != nil || strings.Join(got, " ") != want {
+			t.Errorf("got %d names, %v; want %s", len(got), err, want)
+		}
+	}
+	if _, err := nodesToWaitFor(view, []string{"a", "d"}); err == nil {
+		t.Error("an unknown node was accepted")
+	}
+}
 
 func TestLacks(t *testing.T) {
 	at := func(lsn wal.LSN) wal.Position { return wal.Position{Timeline: 2, LSN: lsn} }
