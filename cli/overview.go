@@ -46,7 +46,7 @@ func (o overview) active() (string, error) {
 // serving returns the name of the node that serves this minority partition, or "".
 func (o overview) serving() string {
 	for _, r := range o.rows {
-		if r.State == string(cluster.ActiveMinority) {
+		if r.Kind.HasDatabase() && r.State == string(cluster.ActiveMinority) {
 			return r.Name
 		}
 	}

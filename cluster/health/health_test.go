@@ -249,6 +249,18 @@ func TestARunnerRaisesAlarmsOnlyAboutItself(t *testing.T) {
 	}
 }
 
+// The reason tells an operator what to do about an outage, such as which node to promote by force.
+func TestARunnerCannotExplainAnOutage(t *testing.T) {
+	s := healthy()
+	s.View.Leader, s.Nodes[0].Online, s.Nodes[0].Report = cluster.Leader{}, false, cluster.Report{}
+	s.Nodes[1].Report.Undecided = "a may have newer commits"
+	r := Node{Node: cluster.Node{Name: "a1", Kind: cluster.Runner}, Online: true, Report: cluster.Report{Undecided: "promote b by force"}}
+	s.Nodes, s.View.Nodes["a1"] = []Node{s.Nodes[0], r, s.Nodes[1], s.Nodes[2]}, r.Node
+	if got := s.Reason(); got != "a may have newer commits" {
+		t.Errorf("the reason is %q", got)
+	}
+}
+
 // A report of 1 MiB has room for 340,000 paths or disks, and describing each would take seconds.
 func TestLongListsInAReportCostLittle(t *testing.T) {
 	s := healthy()

@@ -117,7 +117,7 @@ func (s Snapshot) remaining() cluster.SyncSet {
 // Undecided returns why elections have no winner, or "".
 func (s Snapshot) Undecided() string {
 	for _, n := range s.Nodes {
-		if n.Report.Undecided != "" && s.Active() == "" {
+		if n.Kind.HasDatabase() && n.Report.Undecided != "" && s.Active() == "" {
 			return cluster.OneLine(n.Report.Undecided)
 		}
 	}
