@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/deadman"
@@ -77,7 +78,7 @@ func (e *Executor) find(o jobs.Order, until time.Time) *attempt {
 	switch {
 	case o.Start == nil:
 		run = func() jobs.Result { return jobs.Unknown }
-	case e.closed || time.Until(until) <= 0:
+	case e.closed || time.Until(until) < jobs.Grace(cluster.Manager): // the first renewal could come too late
 		run = func() jobs.Result {
 			return jobs.Result{Outcome: jobs.NotStarted, Detail: "its executor is stopping, or the order came too late"}
 		}
