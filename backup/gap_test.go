@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -134,5 +135,34 @@ func TestBackupFollowsWhenTheRepositoryLosesWAL(t *testing.T) {
 	must(t, os.Remove(segments[len(segments)-1]))
 	if first, second := isDue(), isDue(); !first || !second || events != 1 {
 		t.Errorf("a backup is due: %t, then %t; got %d events for one gap", first, second, events)
+	}
+}
+
+// A standby that was off during the only backup is promoted with --allow-data-loss. The archive has
+// no gap, but no backup leads to the promoted database.
+func TestBackupFollowsWhenAPromotionDiscardsAllOthers(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.4.148"), t.Context()
+	n.journal = func(string, cluster.Epoch, string, any) {}
+	archivePromotion := n.forkHere(t, 3, "")
+	n.backUpTable(t)
+	archivePromotion()
+	n.archiveAll(t)
+	history, err := os.ReadFile(filepath.Join(n.repo.host.Layout.Root, "00000003.history"))
+	must(t, err)
+	must(t, os.WriteFile(n.pg.Backups.WALFile("00000003.history"), history, 0o644))
+	n.task.view.Leader.Timeline = 3
+	n.update(t, func(s *backups.State) {
+		s.Schedules = map[backups.Task]string{backups.Database: "@every 24h"}
+		s.Change(backups.Database, func(run *backups.Run) { run.Succeeded = time.Now() })
+	})
+	if _, err := n.repo.findKept(ctx, time.Now(), nil); !errors.Is(err, backups.ErrNoBackup) {
+		t.Fatalf("the promoted database can be restored: %v", err)
+	}
+
+	must(t, n.lookForGap(ctx, n.repo, n.repo.mustList(t), n.seen.Load()))
+	n.update(t, func(*backups.State) {})
+	if !n.seen.Load().state.IsDue(backups.Database, nil, time.Now()) {
+		t.Error("no backup is due")
 	}
 }

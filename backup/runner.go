@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -317,29 +318,44 @@ func (r *runner) lookForCopy(ctx context.Context, repo *Repository, contents Con
 	}
 }
 
-// lookForGap makes a backup of the database due if the repository has lost archived WAL. Only the
-// node that would take that backup looks. seen must be older than contents.
-func (r *runner) lookForGap(ctx context.Context, repo *Repository, contents Contents, seen *sight) (err error) {
-	info, branch := contents.Database, backups.Branch{Timeline: seen.view.Leader.Timeline}
-	if info.SegmentSize == 0 || seen.state.Worker(backups.Database, seen.view, time.Now()) != r.self {
+// lookForGap makes a backup of the database due if no restore can reach the end of the archive.
+// Only the node that would take that backup looks. seen must be older than contents.
+func (r *runner) lookForGap(ctx context.Context, repo *Repository, contents Contents, seen *sight) error {
+	if seen.state.Worker(backups.Database, seen.view, time.Now()) != r.self {
 		return nil
 	}
-	if branch.History, err = r.pg.Data.History(ctx, branch.Timeline); err != nil {
+	gap, err := r.describeGap(ctx, repo, contents.Database, seen)
+	if gap == "" {
 		return err
+	}
+	var isNew bool
+	_, err = r.reg.Backups.Update(ctx, func(s *backups.State) { isNew = s.NoteGap(seen.state, time.Now()) })
+	if isNew && err == nil {
+		r.journal(cluster.EventBackup, seen.view.Elected.Epoch, gap+"; later times need a new backup of the database", nil)
+	}
+	return err
+}
+
+// describeGap says why no restore can reach the end of the archive, or returns "".
+func (r *runner) describeGap(ctx context.Context, repo *Repository, info pgbackrest.Info, seen *sight) (_ string, err error) {
+	branch := backups.Branch{Timeline: seen.view.Leader.Timeline}
+	if branch.History, err = r.pg.Data.History(ctx, branch.Timeline); err != nil {
+		return "", err
+	}
+	if !slices.ContainsFunc(info.Backups, func(b backups.BaseBackup) bool { return branch.History.Contains(branch.Timeline, b.Stop) }) {
+		return fmt.Sprintf("no backup leads to timeline %d", branch.Timeline), nil
+	}
+	if info.SegmentSize == 0 {
+		return "", nil
 	}
 	archive, err := repo.Database.Segments(ctx, info, info.SegmentSize)
 	if err != nil {
-		return err
+		return "", err
 	}
-	lost, isNew := branch.LostSegment(info.Backups, archive, seen.state.Archive.End, info.SegmentSize)
-	if isNew {
-		_, err = r.reg.Backups.Update(ctx, func(s *backups.State) { isNew = s.NoteGap(seen.state, time.Now()) })
+	if lost, found := branch.LostSegment(info.Backups, archive, seen.state.Archive.End, info.SegmentSize); found {
+		return "the archive lacks WAL segment " + lost.Name(), nil
 	}
-	if isNew && err == nil {
-		r.journal(cluster.EventBackup, seen.view.Elected.Epoch,
-			"the archive lacks WAL segment "+lost.Name()+"; later times need a new backup of the database", nil)
-	}
-	return err
+	return "", nil
 }
 
 // open opens the repository and lists it. If another cluster has taken it over, open turns this
