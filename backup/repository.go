@@ -5,7 +5,8 @@
 //	archiver.go  copies the active node's WAL to the repository
 //	tasks.go     the backups; drill.go checks them
 //	tunnel.go    lets a standby's pgBackRest reach the primary
-//	point.go     finds and restores the database at one time; files.go does that for files
+//	point.go     finds and restores the database at one time
+//	files.go     says which paths a backup covers, and lists the files of one
 //	foreign.go   finds the WAL that a copy of the cluster has archived
 //	hold.go      keeps old backups of files while somebody reads
 //	control.go   what commands ask of the daemons
