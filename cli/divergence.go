@@ -307,6 +307,10 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 		return fmt.Errorf("%w. This database was not changed. List the conflicts and warnings without --yes and resolve them, "+
 			"or add --allow-broken-references to accept the risk", err)
 	}
+	if errors.Is(err, divergence.ErrLocked) {
+		return fmt.Errorf("%w. This database was not changed. Run 'understudy cluster maintenance on', "+
+			"stop the application, and repeat the command", err)
+	}
 	if err != nil {
 		return err
 	}

@@ -258,7 +258,7 @@ func walEnd(ctx context.Context, c *pgx.Conn) (end wal.Position, back wal.LSN, e
 // Writer opens a session whose commits wait for the sync set, unlike understudy's other sessions.
 // It connects even while clients are denied, so the caller must check that this node is active.
 func (dv *Divergence) Writer(ctx context.Context, database string, settings map[string]string) (*pgx.Conn, error) {
-	params := map[string]string{"synchronous_commit": "on", "lock_timeout": "10s"}
+	params := map[string]string{"synchronous_commit": "on"}
 	maps.Copy(params, settings)
 	return dv.sessions.dial(ctx, dv.cfg.SocketDir, database, params)
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -52,6 +53,9 @@ type Options struct {
 
 // ErrBrokenReferences means that Apply refused to commit because of Report.BreaksReferences.
 var ErrBrokenReferences = errors.New("rows may refer to a missing row, or to an unrelated row with the same key")
+
+// ErrLocked means that Apply has rolled back, because it needs a lock that another session holds.
+var ErrLocked = errors.New("another session has locked a row or a table that the export changes")
 
 // Apply applies an export to the active node, in one transaction per database. A change conflicts
 // if its row is missing, was changed after the fork, or its key already exists. Apply then skips
@@ -95,7 +99,17 @@ func Apply(ctx context.Context, s Summary, changes io.Reader, connect Connect, o
 	return r, nil
 }
 
-var settings = map[string]string{"client_encoding": "UTF8", "session_replication_role": "replica"}
+var settings = map[string]string{
+	"client_encoding": "UTF8", "session_replication_role": "replica",
+
+	// Apply must give way in a deadlock. Each session looks for one only once, when it has waited for
+	// its deadlock_timeout, and aborts itself if it finds one. So Apply looks at once, and stops
+	// waiting long before a session looks that began to wait later. The default is 1 s.
+	"deadlock_timeout": "1ms", "lock_timeout": "200ms",
+}
+
+// SQLSTATE codes.
+const deadlockDetected, lockNotAvailable = "40P01", "55P03"
 
 // AppliedTable is the schema and name of the table in which Apply records its changes.
 var AppliedTable = [2]string{"understudy", "applied"}
@@ -128,6 +142,9 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 	if err == nil || errors.Is(err, errDryRun) {
 		*r = report
 		return nil
+	}
+	if pg, ok := errors.AsType[*pgconn.PgError](err); ok && (pg.Code == deadlockDetected || pg.Code == lockNotAvailable) {
+		return ErrLocked
 	}
 	return err
 }
