@@ -65,7 +65,7 @@ func (p Patterns) Ignores(name string, isDir bool) bool {
 		return true
 	}
 	for _, r := range p.rules {
-		if r.matches(name) {
+		if r.matches(name) || r.include && isDir && r.matches(name+"/") { // "!/a/" matches only what is in a
 			ignored := !r.include && (!isDir || !r.keepDirs)
 			return ignored && (!conflictCopy.MatchString(name) || p.Ignores(path.Dir(name), true))
 		}

@@ -61,7 +61,9 @@ func compareWithSyncthing(t *testing.T, patterns ...string) {
 	for _, name := range []string{".", "a", "A", "b", "B", "ab", "a/b", "b/a", "a/b/c", "x.tmp", "a/x.tmp"} {
 		want := theirs.Match(name)
 		file, dir := ours.Ignores(name, false), ours.Ignores(name, true)
-		if file != want.IsIgnored() || dir != (want.IsIgnored() && want.CanSkipDir()) {
+		// Syncthing also skips a directory whose whole content is included, as by "!/a/".
+		skipped := want.IsIgnored() && want.CanSkipDir() && theirs.Match(name+"/content").IsIgnored()
+		if file != want.IsIgnored() || dir != skipped {
 			t.Errorf("%q on %s: file %v, directory %v; Syncthing says %v", patterns, name, file, dir, want)
 		}
 	}
