@@ -26,6 +26,7 @@ type folder struct {
 
 	patterns    ignores.Patterns
 	patternsErr error
+	latePattern string // see ignores.TooLate
 	tempPrefix  string // of this process' temporary files
 	temps       atomic.Uint64
 	indexLost   atomic.Bool // the index was lost, and the node has not been active since
@@ -58,6 +59,7 @@ func newFolder(e *Engine, config Folder) *folder {
 		replica:  replica.New(replica.Config{Node: e.opts.Name, Runner: e.opts.Runner, ID: id, AllowMassRemoval: config.AllowMassRemoval}),
 	}
 	f.patterns, f.patternsErr = ignores.Parse(config.Path, config.Ignore)
+	f.latePattern = ignores.TooLate(config.Path, config.Ignore)
 	return f
 }
 

@@ -104,7 +104,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	r.OldCopy = e.oldCopyMessage(role)
 	conditions := append(folders.held, e.damageConditions()...)
 	for _, f := range e.folders {
-		conditions = append(conditions, f.strayConditions()...)
+		conditions = slices.Concat(conditions, f.strayConditions(), f.patternConditions())
 	}
 	if unmerged := e.unmerged(role, peers); r.Sending {
 		conditions = append(conditions, unmerged...)
@@ -129,6 +129,17 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 			"no folder on " + self + " counts as an old copy any more"})
 	}
 	return r, conditions
+}
+
+// patternConditions warns of an ignore pattern that seems to keep files, and does not.
+func (f *folder) patternConditions() []condition {
+	if f.latePattern == "" {
+		return nil
+	}
+	return []condition{{key: "late pattern " + f.ID, message: fmt.Sprintf(
+		"on %s, the files that the pattern %q includes in %s are neither synced nor backed up, because an earlier pattern ignores them. "+
+			"Move it before that pattern; see \"Change the ignore patterns\" in docs/guides/files.md",
+		f.engine.opts.Name, f.latePattern, f.Name)}}
 }
 
 // cutTexts shortens all parts of a report that can hold the name of a file.

@@ -4,6 +4,7 @@ package ignores
 import (
 	"path"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/gobwas/glob"
@@ -18,6 +19,7 @@ import (
 type Patterns struct{ rules []rule }
 
 type rule struct {
+	text     string // of glob
 	glob     glob.Glob
 	foldCase bool
 	include  bool // the pattern begins with "!"
@@ -35,13 +37,31 @@ func Parse(dir string, patterns []string) (p Patterns, err error) {
 		r := rule{keepDirs: keepDirs}
 		text, r.foldCase = strings.CutPrefix(strings.TrimPrefix(text, "(?d)"), "(?i)")
 		text, r.include = strings.CutPrefix(text, "!")
-		if r.glob, err = glob.Compile(strings.TrimPrefix(text, "/"), '/'); err != nil {
+		r.text = strings.TrimPrefix(text, "/")
+		if r.glob, err = glob.Compile(r.text, '/'); err != nil {
 			return Patterns{}, err
 		}
 		p.rules = append(p.rules, r)
 		keepDirs = keepDirs || r.include && !isTopLevel(text)
 	}
 	return p, nil
+}
+
+// TooLate returns the first pattern with "!" whose names the earlier patterns ignore, or "". That
+// order is right in .gitignore, but here the first match decides. The text of a pattern stands in
+// for the names that it matches.
+func TooLate(dir string, patterns []string) string {
+	for i, pattern := range patterns {
+		own, _ := Parse(dir, patterns[i:i+1]) // an error leaves no rules
+		if len(own.rules) == 0 || !own.rules[0].include {
+			continue
+		}
+		earlier, _ := Parse(dir, patterns[:i])
+		if !slices.ContainsFunc(own.rules, func(r rule) bool { return !earlier.Ignores(r.text, false) }) {
+			return pattern
+		}
+	}
+	return ""
 }
 
 // isTopLevel reports whether a pattern selects only among the names at the top of the folder.

@@ -40,6 +40,20 @@ func TestAConflictCopyIsIgnoredOnlyWithItsDirectory(t *testing.T) {
 	}
 }
 
+func TestTooLate(t *testing.T) {
+	for patterns, want := range map[string]string{
+		"* !/uploads": "!/uploads", "/* !/uploads/": "!/uploads/", "*.log !audit.log *.tmp": "!audit.log",
+		"/cache !(?i)/cache/keep": "!(?i)/cache/keep",
+
+		"": "", "!/uploads *": "", "/cache !*.conf *": "", "*/tmp !tmp *": "",
+		"/a/* !/a *": "", "*.tmp !/a !/b *": "",
+	} {
+		if got := TooLate(".", strings.Fields(patterns)); got != want {
+			t.Errorf("%s: got %q", patterns, got)
+		}
+	}
+}
+
 func TestPatternsMeanWhatTheyMeanInSyncthing(t *testing.T) {
 	patterns := []string{
 		"*", "a", "/a", "a/", "a/*", "**/b", "*.tmp", "{a,b}", "(?i)A", "(?d)b", "// a comment",
