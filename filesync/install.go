@@ -50,7 +50,10 @@ const (
 	dataChange         // creates, replaces or removes
 )
 
-const blocksParallel = 4 // of one file
+const (
+	blocksParallel = 4    // of one file
+	dirSize        = 4096 // of an empty directory on ext4
+)
 
 func (j *job) change() change {
 	existed, exists := j.Old.State == replica.Present, j.New.State == replica.Present
@@ -129,7 +132,11 @@ func (j *job) prepareMeta() error {
 }
 
 func (j *job) createTemp() error {
-	if err := j.root.CheckRoom(0); err != nil { // for the inode; fetch checks the bytes
+	var bytes int64 // fetch checks those of a file
+	if j.New.IsDir() {
+		bytes = dirSize
+	}
+	if err := j.root.CheckRoom(bytes); err != nil {
 		return err
 	}
 	j.temp = j.session.tempName(j.New.Name)

@@ -167,3 +167,37 @@ func TestAFullStandbyReportsNoRoomWhileAPeerHasTheFile(t *testing.T) {
 	c.stop()
 	eventually(t, "b has nothing left to fetch", func() bool { return !b.report().NoRoom })
 }
+
+// Many applications create a directory for each upload, and each takes a block.
+func TestDirectoriesLeaveTheReserveFree(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	disk := b.path(".")
+	mountExt4(t, b.path("../image"), disk)
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.sendTo(b)
+	space := func() (free, reserve int64) {
+		var fs syscall.Statfs_t
+		must(t, syscall.Statfs(disk, &fs))
+		return int64(fs.Bavail) * fs.Bsize, int64(fs.Blocks) * fs.Bsize / 100
+	}
+	free, reserve := space()
+	mustRun(t, "fallocate", "-l", fmt.Sprint(free-reserve*9/10), b.path("database.ignored"))
+	before, _ := space()
+	for i := range 300 {
+		must(t, os.Mkdir(a.path(fmt.Sprint(i)), 0o755))
+	}
+	eventually(t, "b has tried every directory", func() bool {
+		return strings.Contains(b.report().Problem, "cannot write 300 files") || len(b.contents()) > 300
+	})
+	if after, _ := space(); after < before {
+		t.Fatalf("of the reserve of %d bytes, %d are left", reserve, after)
+	}
+	must(t, os.Remove(b.path("database.ignored")))
+	a.sendTo(b)
+}
