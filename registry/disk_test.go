@@ -5,11 +5,13 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/consul/api"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
@@ -19,7 +21,7 @@ import (
 // Raft's log reserves 64 MiB for each of its files. Without an edit in packaging/build-consul, a
 // server that once lacks that room refuses every entry until it restarts.
 func TestRaftLogContinuesWithoutRoomForAWholeFile(t *testing.T) {
-	dir, ok := smallDisk(t)
+	dir, ok := smallDisk(t, roomForOneFile)
 	if !ok {
 		return
 	}
@@ -44,41 +46,14 @@ func TestRaftLogContinuesWithoutRoomForAWholeFile(t *testing.T) {
 // in packaging/build-consul, it stores no entry again, even when the disk has room.
 func TestFormerLeaderCatchesUpAfterAFullDisk(t *testing.T) {
 	t.Parallel()
-	dir, ok := smallDisk(t)
+	dir, ok := smallDisk(t, roomForOneFile)
 	if !ok {
 		return
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
-	const first, second, third = "127.10.1.216", "127.10.1.217", "127.10.1.218"
-	full := registrytest.StartWith(t, registry.AgentConfig{ // slow, so that it leads alone for 1.5 s
-		Name: "full", Address: first, Bootstrap: true, DataDir: dir, RaftMultiplier: 3})
-	others := []*registrytest.Server{
-		registrytest.StartWith(t, registry.AgentConfig{Name: "second", Address: second, Join: []string{third, first}, DataDir: t.TempDir()}),
-		registrytest.StartWith(t, registry.AgentConfig{Name: "third", Address: third, Join: []string{second, first}, DataDir: t.TempDir()}),
-	}
-	c := full.Client()
-	for _, s := range others {
-		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
-	}
-	writeKey(ctx, t, "test/common", append(others, full)...)
-	filler := filepath.Join(dir, "filler")
-	if err := os.WriteFile(filler, make([]byte, 30<<20), 0o600); !errors.Is(err, syscall.ENOSPC) {
-		t.Fatalf("got %v, want a full disk", err)
-	}
-	for _, s := range others {
-		s.Kill()
-	}
-	if _, err := kvOf(t, full).Put(&api.KVPair{Key: "test/dropped"}, nil); err == nil {
-		t.Fatal("one server of three has committed a write")
-	}
-
-	full.Signal(syscall.SIGSTOP)
-	for _, s := range others {
-		s.StartAlone()
-	}
-	writeKey(ctx, t, "test/without", others...)
-	full.Signal(syscall.SIGCONT)
+	full, others := startLeaderOn(ctx, t, dir, "127.10.1.216", "127.10.1.217", "127.10.1.218")
+	filler := replaceLeaderWithFullDisk(ctx, t, full, others)
 	check(t, wait.Until(ctx, 100*time.Millisecond, func() (bool, error) { // the drop begins a file
 		files, err := filepath.Glob(filepath.Join(dir, "raft", "wal", "*.wal"))
 		return len(files) > 1, err
@@ -87,14 +62,90 @@ func TestFormerLeaderCatchesUpAfterAFullDisk(t *testing.T) {
 	writeKey(ctx, t, "test/with-room", append(others, full)...)
 }
 
-// smallDisk mounts a disk that has room for only one whole file of Raft's log. That needs root.
-func smallDisk(t *testing.T) (dir string, ok bool) {
+// A drop of entries first appends an index to the log's file. That fails on a full disk, if the
+// file has no reserved room. Without the edits in packaging/build-consul, the next attempt takes
+// the index for written, also after a restart. The server then never starts again.
+func TestFormerLeaderRestartsAfterAFailedDrop(t *testing.T) {
+	t.Parallel()
+	dir, ok := smallDisk(t, roomForNoFile)
+	if !ok {
+		return
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	full, others := startLeaderOn(ctx, t, dir, "127.10.1.226", "127.10.1.227", "127.10.1.228")
+	kv := kvOf(t, full)
+	var writes errgroup.Group
+	writes.SetLimit(50)
+	for range 1100 { // the index takes 4 bytes for each, so it needs another page of the disk
+		writes.Go(func() error {
+			_, err := kv.Put(&api.KVPair{Key: "test/many"}, nil)
+			return err
+		})
+	}
+	check(t, writes.Wait())
+	filler := replaceLeaderWithFullDisk(ctx, t, full, others)
+	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+		log := full.Log()
+		return strings.Count(log, "failed to clear log suffix")+strings.Count(log, "failed to append to logs") > 1, nil
+	}))
+	full.Kill()
+	check(t, os.Remove(filler))
+	for _, key := range []string{"test/first-restart", "test/second-restart"} {
+		full.StartAlone()
+		writeKey(ctx, t, key, append(others, full)...)
+	}
+}
+
+// startLeaderOn starts three servers. The first is the leader, and has its data in dir.
+func startLeaderOn(ctx context.Context, t *testing.T, dir, first, second, third string) (leader *registrytest.Server, others []*registrytest.Server) {
+	leader = registrytest.StartWith(t, registry.AgentConfig{ // slow, so that it leads alone for 1.5 s
+		Name: "full", Address: first, Bootstrap: true, DataDir: dir, RaftMultiplier: 3})
+	others = []*registrytest.Server{
+		registrytest.StartWith(t, registry.AgentConfig{Name: "second", Address: second, Join: []string{third, first}, DataDir: t.TempDir()}),
+		registrytest.StartWith(t, registry.AgentConfig{Name: "third", Address: third, Join: []string{second, first}, DataDir: t.TempDir()}),
+	}
+	c := leader.Client()
+	for _, s := range others {
+		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+	}
+	return leader, others
+}
+
+// replaceLeaderWithFullDisk gives the leader an entry that only it has, and fills its disk. The
+// others then elect a new leader. It returns the file that fills the disk.
+func replaceLeaderWithFullDisk(ctx context.Context, t *testing.T, full *registrytest.Server, others []*registrytest.Server) (filler string) {
+	writeKey(ctx, t, "test/common", append(others, full)...)
+	for _, s := range others {
+		s.Kill()
+	}
+	if _, err := kvOf(t, full).Put(&api.KVPair{Key: "test/dropped"}, nil); err == nil {
+		t.Fatal("one server of three has committed a write")
+	}
+	full.Signal(syscall.SIGSTOP)
+	filler = filepath.Join(full.Config.DataDir, "filler")
+	if err := os.WriteFile(filler, make([]byte, 30<<20), 0o600); !errors.Is(err, syscall.ENOSPC) {
+		t.Fatalf("got %v, want a full disk", err)
+	}
+	for _, s := range others {
+		s.StartAlone()
+	}
+	writeKey(ctx, t, "test/without", others...)
+	full.Signal(syscall.SIGCONT)
+	return filler
+}
+
+// Sizes of disks, by how many whole files of Raft's log fit.
+const roomForOneFile, roomForNoFile = "90m", "20m"
+
+// smallDisk mounts a disk of a given size. That needs root.
+func smallDisk(t *testing.T, size string) (dir string, ok bool) {
 	if os.Geteuid() != 0 {
 		t.Log("not root: no disk of a given size can be made")
 		return "", false
 	}
 	dir = t.TempDir()
-	check(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=90m"))
+	check(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size="+size))
 	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
 	return dir, true
 }

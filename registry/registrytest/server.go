@@ -96,6 +96,12 @@ func (s *Server) WriteConfig() {
 	}
 }
 
+// Log returns what the agent has logged since its first start.
+func (s *Server) Log() string {
+	text, _ := os.ReadFile(s.log) // empty before the first start
+	return string(text)
+}
+
 // PID returns the agent's PID, or 0 while it is down.
 func (s *Server) PID() int {
 	if s.cmd == nil {
