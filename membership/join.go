@@ -1,9 +1,11 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -41,12 +43,45 @@ func Join(ctx context.Context, h *node.Host, r Request, show Progress, progress 
 	if h.Record.Node.Kind == cluster.Witness {
 		h.Config = h.Config.ForWitness()
 	}
+	if err := resetAdmissionIfRemoved(ctx, h, pin); err != nil {
+		return err
+	}
 	j := joining{h: h, contacts: contacts, pin: pin, tokenID: id, secret: secret, seed: r.Seed, progress: progress}
 	steps := withConfigStep(h, j.steps(), step{"copy the configuration", j.copyConfig})
 	return runResumable(ctx, h, withStepTimeout(steps, r.StepTimeout), show)
 }
 
-const cloneStep = "clone the database"
+const (
+	admissionStep = "request admission"
+	cloneStep     = "clone the database"
+	daemonsStep   = "start the daemons"
+)
+
+// resetAdmissionIfRemoved makes a repeated join request admission again, unless the manager that
+// was active still accepts this host. A host that was removed meanwhile must not start Consul: it
+// would become a voter without being a member. Once the daemons run, they notice a removal.
+func resetAdmissionIfRemoved(ctx context.Context, h *node.Host, pin string) error {
+	rec := &h.Record
+	i := slices.Index(rec.Done, admissionStep)
+	if i < 0 || slices.Contains(rec.Done, daemonsStep) {
+		return nil
+	}
+	peers, err := h.Peers()
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+	defer cancel()
+	if peers.Ping(ctx, rec.Active) == nil {
+		return nil
+	}
+	if own, err := h.Certs.Pin(); err != nil || own != pin { // the finished steps would not fit
+		return cmp.Or(err, errors.New("an unfinished 'understudy cluster join' with another CA than the token's is on this host; "+
+			"run 'understudy cluster teardown --yes --force' first; "+SeeEmptyHost))
+	}
+	rec.Done = slices.Delete(rec.Done, i, i+1)
+	return nil
+}
 
 // withStepTimeout limits each step except the clone. Its time depends on the size of the database,
 // and a clone that is cut short starts from the beginning.
@@ -77,14 +112,14 @@ type joining struct {
 // leave it alone.
 func (j *joining) steps() []step {
 	consul := step{consulStep, func(ctx context.Context) error { return startConsul(ctx, j.h) }}
-	daemons := step{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, j.h) }}
+	daemons := step{daemonsStep, func(ctx context.Context) error { return startDaemons(ctx, j.h) }}
 	reach := func(name string, there func(cluster.Report) bool) step {
 		return step{name, func(ctx context.Context) error { return waitForState(ctx, j.h, there) }}
 	}
 	if kind := j.h.Record.Node.Kind; !kind.HasDatabase() {
 		return []step{
 			{"check this host", j.check},
-			{"request admission", j.admission},
+			{admissionStep, j.admission},
 			consul,
 			daemons,
 			reach("become a "+string(kind), func(r cluster.Report) bool {
@@ -94,7 +129,7 @@ func (j *joining) steps() []step {
 	}
 	return []step{
 		{"check this host", j.check},
-		{"request admission", j.admission},
+		{admissionStep, j.admission},
 		{"configure PostgreSQL", j.postgres},
 		consul,
 		{cloneStep, j.clone},

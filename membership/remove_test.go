@@ -75,7 +75,15 @@ func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
 // servedRemoval returns a removal, and the member n2, whose API the backend serves.
 func servedRemoval(t *testing.T, b api.Backend) (Removal, cluster.Node, *httptest.Server) {
 	m := newMembers(t)
-	n := m.nodes["n2"]
+	n, server := m.serve(b)
+	clients, err := m.dirs["n1"].Clients()
+	must(t, err)
+	return Removal{Peers: api.NewMemberClient(m.nodes["n1"].Address, clients)}, n, server
+}
+
+// serve runs the API of n2, and returns that member. By default its view has n1 as a member.
+func (m *members) serve(b api.Backend) (cluster.Node, *httptest.Server) {
+	t, n := m.t, m.nodes["n2"]
 	b.Caller = certs.Peer
 	if b.View == nil {
 		caller := m.nodes["n1"]
@@ -96,9 +104,7 @@ func servedRemoval(t *testing.T, b api.Backend) (Removal, cluster.Node, *httptes
 	n.Ports.API = l.Addr().(*net.TCPAddr).Port
 	n.Key, err = m.dirs["n2"].KeyID()
 	must(t, err)
-	clients, err := m.dirs["n1"].Clients()
-	must(t, err)
-	return Removal{Peers: api.NewMemberClient(m.nodes["n1"].Address, clients)}, n, server
+	return n, server
 }
 
 // silentRemoval returns a removal, and the member n2, which does not answer.

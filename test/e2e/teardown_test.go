@@ -112,6 +112,32 @@ func TestFailedJoin(t *testing.T) {
 	g.waitHealthy(t, "node1", 1)
 }
 
+// A host is removed before its join has started Consul. The repeated join must not make it the
+// second of two voters, unless a new token admits it again.
+func TestFailedJoinAfterRemoval(t *testing.T) {
+	t.Parallel()
+	g := installHosts(t, "fr", "127.40.79.", 2)
+	expect(t, g.start(t, "node1"), 0)
+	obstacle := filepath.Join(string(dev.Units(g.node(t, "node2").Root)), "understudy-consul.enabled")
+	if err := os.Mkdir(obstacle, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	token := g.token(t, "node1")
+	expect(t, g.join(t, "node2", token, "node1"), 1, "FAILED  start Consul")
+	expect(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0, "node2 is no longer a member")
+	if err := os.Remove(obstacle); err != nil {
+		t.Fatal(err)
+	}
+
+	repeated := g.join(t, "node2", token, "node1", "--timeout", "30s")
+	if peers, _ := g.raftPeers(t, "node1"); !slices.Equal(peers, []string{"node1"}) {
+		t.Fatalf("the Raft peers are %v, want only node1; the join: %v", peers, repeated)
+	}
+	expect(t, repeated, 1, "unknown join token", "token create")
+	expect(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0)
+	g.waitHealthy(t, "node1", 2)
+}
+
 // joinUntilClone joins a host to node1 with a pg_basebackup that fails.
 func (g *testCluster) joinUntilClone(t *testing.T, node string) {
 	t.Helper()
