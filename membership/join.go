@@ -57,9 +57,12 @@ const (
 	daemonsStep   = "start the daemons"
 )
 
-// resetAdmissionIfRemoved makes a repeated join request admission again, unless the manager that
-// was active still accepts this host. A host that was removed meanwhile must not start Consul: it
-// would become a voter without being a member. Once the daemons run, they notice a removal.
+// resetAdmissionIfRemoved makes a repeated join request admission again if this host was removed.
+// Such a host must not start Consul: it would become a voter without being a member. Once the
+// daemons run, they notice a removal.
+//
+// It asks the manager that was active. Silence counts as a removal only until Consul has started,
+// because a long clone outlasts the token, and may have failed with that manager.
 func resetAdmissionIfRemoved(ctx context.Context, h *node.Host, pin string) error {
 	rec := &h.Record
 	i := slices.Index(rec.Done, admissionStep)
@@ -72,7 +75,10 @@ func resetAdmissionIfRemoved(ctx context.Context, h *node.Host, pin string) erro
 	}
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
-	if peers.Ping(ctx, rec.Active) == nil {
+	err = peers.Ping(ctx, rec.Active)
+	refused, ok := errors.AsType[*api.Error](err)
+	isRemoved := ok && refused.Code == api.CodeRemoved
+	if err == nil || !isRemoved && slices.Contains(rec.Done, consulStep) {
 		return nil
 	}
 	if own, err := h.Certs.Pin(); err != nil || own != pin { // the finished steps would not fit

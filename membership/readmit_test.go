@@ -17,14 +17,21 @@ func TestRepeatedJoinOfRemovedHostRequestsAdmission(t *testing.T) {
 	for name, c := range map[string]struct {
 		view                func() cluster.View // nil: the host is a member
 		last, pin           string
+		isDown              bool // the manager that was active
 		wantAdmits, wantErr bool
 	}{
 		"a member":            {last: consulStep, pin: pin},
 		"removed":             {view: removed, last: consulStep, pin: pin, wantAdmits: true},
 		"its daemons run":     {view: removed, last: daemonsStep, pin: pin},
 		"a token of a new CA": {view: removed, last: consulStep, pin: "sha256:00", wantErr: true},
+
+		"no answer before Consul has started": {isDown: true, last: "configure PostgreSQL", pin: pin, wantAdmits: true},
+		"a failover during the clone":         {isDown: true, last: consulStep, pin: pin},
 	} {
-		active, _ := m.serve(api.Backend{View: c.view, Node: reportingNode{}})
+		active, server := m.serve(api.Backend{View: c.view, Node: reportingNode{}})
+		if c.isDown {
+			server.Close()
+		}
 		h := host(t)
 		h.Certs = m.dirs["n1"]
 		h.Record = node.Record{Node: m.nodes["n1"], Active: active, Done: []string{"check this host", admissionStep, c.last}}
