@@ -74,7 +74,7 @@ func TestSlotsOfAMissingStandbyDoNotFillTheDisk(t *testing.T) {
 	}
 }
 
-// A new slot begins at the last checkpoint, however much WAL has followed. A promotion waits for it.
+// A new slot begins at the last checkpoint, however much WAL follows. A promotion waits for it.
 func TestSlotsAreCreatedOnANearlyFullDisk(t *testing.T) {
 	t.Parallel()
 	a := primaryOnSmallDisk(t, "1GB")
