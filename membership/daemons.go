@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
@@ -110,13 +111,11 @@ func startDaemons(ctx context.Context, h *node.Host) error {
 		return err
 	}
 	units := h.Units()
-	for _, u := range packaging.DaemonsOf(h.Record.Node.Kind) {
-		if u == consulUnit {
-			continue
-		}
-		if err := units.Enable(ctx, u); err != nil {
-			return err
-		}
+	daemons := slices.DeleteFunc(packaging.DaemonsOf(h.Record.Node.Kind), func(u string) bool { return u == consulUnit })
+	if err := units.Enable(ctx, daemons...); err != nil { // one call, because each reloads systemd
+		return err
+	}
+	for _, u := range daemons {
 		// Socket activation may have started these with an older understudy.yaml.
 		if u == helperUnit || u == keeperUnit {
 			if err := units.Stop(ctx, u); err != nil {
