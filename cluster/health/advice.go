@@ -41,6 +41,9 @@ func Advice(s Snapshot) (advice []Alarm) {
 	}
 	if voters < 3 {
 		add("Add a witness.", "with %s, the loss of one leaves no majority", cluster.Plural(voters, "voter"))
+	} else if i := slices.IndexFunc(s.Nodes, func(n Node) bool { return n.Kind == cluster.Witness }); i >= 0 && voters%2 == 0 {
+		add("Run 'understudy cluster nodes remove "+s.Nodes[i].Name+"'.",
+			"%d voters survive no more losses than %d, so the witness does not help", voters, voters-1)
 	}
 	if s.View.SyncMode() == cluster.Async {
 		add("Run 'understudy cluster options set sync_mode=available'.", "replication is asynchronous, so a failover loses the last commits")

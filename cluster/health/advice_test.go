@@ -46,3 +46,19 @@ func TestAdviceComparesSettings(t *testing.T) {
 		}
 	}
 }
+
+// A fourth voter raises the majority to three, and survives no further loss.
+func TestAdviceAboutASurplusWitness(t *testing.T) {
+	s := healthy()
+	third := s.Nodes[1]
+	third.Name = "c"
+	s.Nodes = append(s.Nodes, third)
+	if got := Advice(s); len(got) != 1 || !strings.Contains(got[0].Remedy, "nodes remove w'") {
+		t.Errorf("with three managers and a witness: %v", got)
+	}
+	third.Name = "d"
+	s.Nodes = append(s.Nodes, third)
+	if got := Advice(s); len(got) > 0 {
+		t.Errorf("with four managers and a witness: %v", got)
+	}
+}
