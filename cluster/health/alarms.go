@@ -247,8 +247,11 @@ func (j *judge) database(n Node) {
 			j.add(Replication, n.Name, Warning, "Run 'understudy cluster resume'. The cluster then chooses which database it keeps.",
 				"%s has the database of a minority partition, and the heal waits until the pause ends", n.Name)
 		} else if r.Role() != cluster.RoleStandby {
-			j.add(Replication, n.Name, Warning, details, "%s does not stream from %s; it is %s: %s",
-				n.Name, j.active, r.State, cmp.Or(r.Reason, "its PostgreSQL receives no WAL"))
+			why := r.Reason
+			if why == "" || r.State == cluster.Standby { // that reason only says how it became a standby
+				why = "its PostgreSQL receives no WAL"
+			}
+			j.add(Replication, n.Name, Warning, details, "%s does not stream from %s; it is %s: %s", n.Name, j.active, r.State, why)
 		} else if lag, _ := j.Lag(n); lag > alarmLag {
 			j.add(Replication, n.Name, Warning, details, "%s is %s behind %s", n.Name, cluster.FormatBytes(lag), j.active)
 		}

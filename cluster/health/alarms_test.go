@@ -1,6 +1,7 @@
 package health
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -178,5 +179,15 @@ func TestAnotherCADoesNotHealByItself(t *testing.T) {
 	s.Self, s.CutOff = "b", "1 of 3 voters answer, and 2 have another CA; this node may have been removed"
 	if got := Alarms(s)[0].Remedy; !strings.Contains(got, "A host is from before a new CA") {
 		t.Errorf("got %q", got)
+	}
+}
+
+// The reason for a standby's state may be days old, and does not say why it has stopped streaming.
+func TestReplicationAlarmOmitsAnOldReason(t *testing.T) {
+	s := healthy()
+	s.Nodes[1].Report.Streaming, s.Nodes[1].Report.Reason = false, "stopped, and running as a standby again"
+	got := Alarms(s)
+	if !slices.ContainsFunc(got, func(a Alarm) bool { return strings.HasSuffix(a.Text, "standby: its PostgreSQL receives no WAL") }) {
+		t.Errorf("got %v", got)
 	}
 }
