@@ -35,11 +35,13 @@ type configRow struct {
 }
 
 // configRowsOf compares a node's paths with the active node's. An offline node's are unknown.
-func configRowsOf(n nodeRow, own, active []cluster.ConfigStatus) (rows []configRow) {
+func configRowsOf(n nodeRow, own []cluster.ConfigStatus, active cluster.Report) (rows []configRow) {
 	offline := n.State == "offline"
-	for _, c := range cluster.CompareConfig(own, active, n.Kind == cluster.Manager || n.Kind == cluster.Runner && offline) {
+	for _, c := range cluster.CompareConfig(own, active.Config, n.Kind == cluster.Manager || n.Kind == cluster.Runner && offline) {
 		if offline {
 			c.Reason = "the node is offline"
+		} else if active.State == "" && c.Reason == cluster.ConfigUnlisted {
+			c.Reason = "no active node answers, so it cannot be compared"
 		}
 		rows = append(rows, configRow{n.Name, c.Path, c.Revision, c.Reason == "", c.Reason})
 	}

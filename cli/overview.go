@@ -101,7 +101,7 @@ func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) 
 	}
 	for i := range names {
 		o.rows[i].Files = filesRowOf(o.snapshot.Nodes[i], ofActive.Files, o.snapshot.Active() != "")
-		o.rows[i].Config = configRowsOf(o.rows[i], reports[i].Config, ofActive.Config)
+		o.rows[i].Config = configRowsOf(o.rows[i], reports[i].Config, ofActive)
 	}
 	return o, nil
 }

@@ -100,6 +100,9 @@ type ConfigComparison struct {
 	Reason   string // why the path is not current, or ""
 }
 
+// ConfigUnlisted is the reason for a path that the active node lacks.
+const ConfigUnlisted = "no active node lists this path"
+
 // CompareConfig compares a node's paths with the active node's. A manager needs all of those,
 // because it can become active. A runner may list fewer.
 func CompareConfig(own, active []ConfigStatus, needsAll bool) (all []ConfigComparison) {
@@ -114,7 +117,7 @@ func CompareConfig(own, active []ConfigStatus, needsAll bool) (all []ConfigCompa
 		revision, listed := revisions[s.Path]
 		reason := s.NotCurrent(revision)
 		if !listed {
-			reason = cmp.Or(s.Problem, "no active node lists this path")
+			reason = cmp.Or(s.Problem, ConfigUnlisted)
 		}
 		all = append(all, ConfigComparison{s.Path, s.Revision, reason})
 	}
