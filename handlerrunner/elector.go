@@ -235,13 +235,9 @@ type reply struct {
 
 // collect asks all managers whose answer b lacks, and lists those that gave none.
 //
-// It stops early if the answers decide the election, and either answerGrace has passed or only the
-// former active node is missing. That node is probably dead. The remaining requests continue, so
-// that a node which is still open learns of the election.
-//
-// It never stops before the target of a hand-over has answered. The ordinary election after a slow
-// hand-over does not know that target, so it ignores answerGrace. If it suspects a minority, it
-// waits for all nodes, and counts a silent node as one that serves it.
+// If the election ends early, the remaining requests continue, so that a node which is still open
+// learns of it. If this node suspects a minority, it waits for all nodes, and counts a silent node
+// as one that serves it.
 func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent []election.Rejected) {
 	missing := slices.DeleteFunc(b.View.Managers(), func(name string) bool {
 		return slices.ContainsFunc(b.Answers, func(a election.Answer) bool { return a.Node == name })
@@ -252,12 +248,9 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 	}
 	waiting := e.currentWait()
 	waitForAll := waiting.Suspects(time.Now(), b.View, e.describe())
-	wasOpen := b.View.Elected.Epoch <= b.View.Sync.Epoch
-	handingOver := b.View.Leader.HandingOver && b.View.Leader.Epoch == b.View.Elected.Epoch
-	targetUnknown := handingOver && !slices.Contains(b.Exclude, e.Node)
 	grace := time.NewTimer(answerGrace)
 	defer grace.Stop()
-	for late := false; len(missing) > 0; {
+	for graceIsOver := false; len(missing) > 0; {
 		select {
 		case r := <-replies:
 			missing = without(missing, r.from)
@@ -271,12 +264,11 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 				answers = append(answers, waiting.ForSilent(time.Now(), b.View, r.from))
 			}
 		case <-grace.C:
-			late = !targetUnknown
+			graceIsOver = true
 		}
 		soFar := b
 		soFar.Answers = slices.Concat(b.Answers, answers)
-		late = late || wasOpen && slices.Equal(missing, []string{b.View.Elected.Node})
-		if late && !waitForAll && !slices.Contains(missing, b.Target) && election.Elect(soFar).Winner != "" {
+		if !waitForAll && soFar.EndsEarly(e.Node, missing, graceIsOver) {
 			break
 		}
 	}
