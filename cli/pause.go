@@ -82,12 +82,12 @@ func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.P
 	}); err != nil {
 		return err
 	}
-	kind, message := cluster.EventPause, "the cluster is paused"
+	kind, message, unchanged := cluster.EventPause, "the cluster is paused", "the cluster is paused already"
 	if p == nil {
-		kind, message = cluster.EventResume, "the cluster is not paused"
+		kind, message, unchanged = cluster.EventResume, "the cluster has resumed", "the cluster was not paused"
 	}
 	if !changed {
-		fmt.Fprintln(out(c), message+" already")
+		fmt.Fprintln(out(c), unchanged)
 		return nil
 	}
 	if err := m.recordEvent(c.Context, kind, message, nil); err != nil {

@@ -197,7 +197,7 @@ func (w watched) steer(t *testing.T, b browser, s rig.Status) {
 	}
 	b.waitText("#history", "the cluster is paused, by anna from 127.")
 	b.inspect("6-paused")
-	for _, step := range [][2]string{{"#pause", "not paused"}, {"#maintenance", "maintenance is off"}} {
+	for _, step := range [][2]string{{"#pause", "has resumed"}, {"#maintenance", "maintenance is off"}} {
 		b.press(step[0])
 		b.waitText("#output", step[1], "Done.")
 	}

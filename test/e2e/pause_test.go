@@ -65,8 +65,8 @@ func pauseAndResume(t *testing.T, g *testCluster) {
 	if back := g.waitHealthy(t, active, 3); back.Active != standby || back.Epoch <= chosen.Epoch {
 		t.Errorf("%s is active in epoch %d, want %s in an epoch after %d", back.Active, back.Epoch, chosen.Active, chosen.Epoch)
 	}
-	expect(t, g.cluster(t, active, "resume"), 0, "the cluster is not paused\n")
-	expect(t, g.cluster(t, active, "resume"), 0, "the cluster is not paused already")
+	expect(t, g.cluster(t, active, "resume"), 0, "the cluster has resumed\n")
+	expect(t, g.cluster(t, active, "resume"), 0, "the cluster was not paused")
 	events := clusterJSON[[]eventJSON](t, g, active, "events")
 	for _, kind := range []string{"pause", "resume"} {
 		if !slices.ContainsFunc(events, func(e eventJSON) bool { return e.Kind == kind }) {
@@ -90,7 +90,7 @@ func outsideUnit(t *testing.T, g *testCluster) {
 	if after := g.waitHealthy(t, "node1", 3); after.Active != second || !alive(standby) {
 		t.Fatalf("the server of %s was not left alone in the pause: %+v", second, after)
 	}
-	expect(t, g.cluster(t, second, "resume"), 0, "the cluster is not paused\n")
+	expect(t, g.cluster(t, second, "resume"), 0, "the cluster has resumed\n")
 	eventually(t, "the server outside its unit has stopped", func() error {
 		if alive(standby) {
 			return fmt.Errorf("process %d runs", standby)
