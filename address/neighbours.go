@@ -95,8 +95,8 @@ func listen(conn neighbours, own []net.Interface) error {
 		case err != nil:
 			return fmt.Errorf("probe for the address: %w", err)
 		case !slices.ContainsFunc(own, func(i net.Interface) bool { return bytes.Equal(i.HardwareAddr, mac) }):
-			return fmt.Errorf("%w (MAC address %s); if a restore has replaced that host, turn it off. "+
-				"If it is the active node of another cluster, or of the other side of a partition, leave the address there. "+
+			return fmt.Errorf("%w (MAC address %s); if it is the active node of the other side of a partition, or of another cluster, "+
+				"leave the address there. If a restore has replaced that host, turn it off. "+
 				"If it is an unrelated host, remove the address there, or choose another", ErrInUse, mac)
 		}
 	}
