@@ -110,7 +110,7 @@ type SettingsReport struct {
 	PendingRestart []string `json:"pending_restart,omitempty"` // sorted
 	Problem        string   `json:"problem,omitempty"`
 	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the
-	// statement that ends this.
+	// next statement to run against that.
 	AsyncCommits string `json:"async_commits,omitempty"`
 	// FalseStandby describes a replication client that confirms commits under a standby's name.
 	FalseStandby string `json:"false_standby,omitempty"`

@@ -339,6 +339,24 @@ func TestCommitsThatDoNotWaitAreReported(t *testing.T) {
 	if r, err := a.Settings.ApplyShared(ctx, nil); err != nil || r.AsyncCommits != "" {
 		t.Errorf("after the remedy: got %q, %v", r.AsyncCommits, err)
 	}
+
+	// The report must last until commits wait again, whichever file has lowered the setting.
+	for _, file := range []string{filepath.Join(a.Instance.DataDir, "postgresql.auto.conf"), filepath.Join(filepath.Dir(a.ConfigFile), "conf.d/zz.conf")} {
+		must(t, os.WriteFile(file, []byte("synchronous_commit = off\n"), 0o644))
+		a.sql(t, "select pg_reload_conf()")
+		waitFor(t, "the setting is off", func() bool { return a.query(t, "show synchronous_commit") == "off" })
+		for range 2 {
+			r, err := a.Settings.ApplyShared(ctx, nil)
+			if err != nil || r.AsyncCommits == "" {
+				t.Fatalf("with %s: no report while commits do not wait: %v", file, err)
+			}
+			a.sql(t, r.AsyncCommits)
+		}
+		waitFor(t, "the setting is on", func() bool { return a.query(t, "show synchronous_commit") == "on" })
+		if r, err := a.Settings.ApplyShared(ctx, nil); err != nil || r.AsyncCommits != "" {
+			t.Errorf("with %s, after the remedies: got %q, %v", file, r.AsyncCommits, err)
+		}
+	}
 }
 
 // Settings in conf.d have no effect unless postgresql.conf includes it.

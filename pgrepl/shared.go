@@ -219,20 +219,24 @@ func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) er
 }
 
 // asyncCommitsSQL finds a value of synchronous_commit with which commits do not wait for a
-// standby's disk. It returns the statement that corrects that value, or "".
-const asyncCommitsSQL = `select coalesce(min('ALTER ' || scope ||
-		case when starts_with(scope, 'SUBSCRIPTION') then '' else ' RESET synchronous_commit' end), '') from (
-		select format('SUBSCRIPTION %I SET (synchronous_commit = on) -- in database %I', subname, datname), subsynccommit
+// standby's disk. It returns the next statement that corrects that value, or "". The server keeps a
+// value that has left its files until a reload, which only a session without its own value shows.
+const asyncCommitsSQL = `select coalesce(min(remedy), '') from (
+		select format('ALTER SUBSCRIPTION %I SET (synchronous_commit = on) -- in database %I', subname, datname), subsynccommit
 		from pg_subscription join pg_database d on d.oid = subdbid
 		union all
-		select 'SYSTEM', setting from pg_file_settings where lower(name) = 'synchronous_commit' and applied
+		select case when sourcefile like '%/postgresql.auto.conf' then 'ALTER SYSTEM RESET synchronous_commit'
+			else 'ALTER SYSTEM SET synchronous_commit = on' end, setting
+		from pg_file_settings where lower(name) = 'synchronous_commit' and applied
 		union all
-		select coalesce('ROLE ' || quote_ident(rolname) || coalesce(' IN DATABASE ' || quote_ident(datname), ''),
-			'DATABASE ' || quote_ident(datname), 'ROLE ALL'), split_part(line, '=', 2)
+		select 'SELECT pg_reload_conf()', setting from pg_settings where name = 'synchronous_commit' and source = 'configuration file'
+		union all
+		select 'ALTER ' || coalesce('ROLE ' || quote_ident(rolname) || coalesce(' IN DATABASE ' || quote_ident(datname), ''),
+			'DATABASE ' || quote_ident(datname), 'ROLE ALL') || ' RESET synchronous_commit', split_part(line, '=', 2)
 		from pg_db_role_setting cross join unnest(setconfig) line
 			left join pg_roles r on r.oid = setrole left join pg_database d on d.oid = setdatabase
 		where starts_with(line, 'synchronous_commit=')
-	) s(scope, value) where lower(value) not in ('on', 'true', 'yes', '1', 'remote_apply')`
+	) s(remedy, value) where lower(value) not in ('on', 'true', 'yes', '1', 'remote_apply')`
 
 // falseStandbySQL describes a replication client that confirms commits although it is not one of
 // our standbys, or returns "". PostgreSQL knows a standby only by its application_name.
@@ -292,9 +296,10 @@ func (s *Settings) invalidValue(ctx context.Context, c *pgx.Conn) (string, error
 	return cmp.Or(strings.Join(places[:rejected], " or "), "a line of its configuration") + " has an invalid value", nil
 }
 
-// reportShared uses a new session, because a pooled one may not have seen the reload yet.
+// reportShared uses a new session, because a pooled one may not have seen the reload yet. It only
+// reads, and keeps the server's synchronous_commit for asyncCommitsSQL.
 func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
-	c, err := s.sessions.connect(ctx)
+	c, err := s.sessions.dial(ctx, s.cfg.SocketDir, "postgres", nil)
 	if err != nil {
 		return r, err
 	}
