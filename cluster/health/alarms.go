@@ -184,7 +184,8 @@ func (j *judge) protection() {
 			"the replication client %s confirms commits on %s in place of a standby, so a failover can lose them", settings.FalseStandby, j.active).
 			addCauses(settings.FalseStandby)
 	case mode != cluster.Async && settings.AsyncCommits != "":
-		j.add(Unprotected, "", Critical, "Run that statement as a superuser, or set the option sync_mode=async.",
+		j.add(Unprotected, "", Critical, "Run that statement as a superuser. After ALTER SYSTEM, reload PostgreSQL. "+
+			"After ALTER ROLE or ALTER DATABASE, restart the application: its open sessions keep the old value. Or set the option sync_mode=async.",
 			"synchronous_commit lets commits skip the standbys, so a failover can lose them; end that on %s with: %s", j.active, settings.AsyncCommits)
 	}
 }
@@ -262,6 +263,11 @@ func (j *judge) database(n Node) {
 	}
 	if r.Settings.Problem != "" {
 		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem).addCauses("settings")
+	}
+	// Only a standby's own files count: the settings of roles and databases are the active node's.
+	if fix := r.Settings.AsyncCommits; strings.HasPrefix(fix, "ALTER SYSTEM ") && n.Name != j.active && j.View.SyncMode() != cluster.Async {
+		j.add(Config, n.Name, Warning, "Run that statement as a superuser.",
+			"after a failover to %s, commits would skip the standbys; prevent that there with: %s", n.Name, fix).addCauses("synchronous_commit")
 	}
 	if r.CollationsDiffer {
 		j.add(Config, n.Name, Warning, `See "Collations differ" in docs/guides/troubleshooting.md.`, "on %s, %s", n.Name, r.Warning).addCauses("collations")

@@ -67,6 +67,12 @@ var alarmCases = []struct {
 	{"warning files-decision", func(_ *Snapshot, a, _ *Node) { a.Report.Files.Warnings = []string{"a removal is held"} }},
 	{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) {
+		b.Report.Settings.AsyncCommits = "ALTER SYSTEM RESET synchronous_commit"
+	}},
+	{"", func(_ *Snapshot, _, b *Node) {
+		b.Report.Settings.AsyncCommits = "ALTER ROLE app RESET synchronous_commit"
+	}}, // an old report
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.CollationsDiffer, b.Report.Warning = true, "no locale" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ConfigProblem = "is invalid" }},
 	{"warning config a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Folders = map[string][]string{"/new": nil} }},

@@ -106,7 +106,10 @@ func TestCommitsThatSkipTheStandbysRaiseAnAlarm(t *testing.T) {
 	s.Nodes[0].Report.Settings.AsyncCommits = "ALTER DATABASE shop RESET synchronous_commit"
 	if got := Alarms(s); len(got) != 1 || got[0].Kind != Unprotected || !strings.Contains(got[0].Text, "DATABASE shop") {
 		t.Errorf("got %v", got)
+	} else if !strings.Contains(got[0].Remedy, "restart the application") {
+		t.Errorf("open sessions keep the setting, but the remedy is %q", got[0].Remedy)
 	}
+	s.Nodes[1].Report.Settings.AsyncCommits = "ALTER SYSTEM RESET synchronous_commit"
 	s.View.Info.Options = cluster.Options{"sync_mode": "async"}
 	if got := Alarms(s); len(got) != 0 {
 		t.Errorf("with sync_mode async: got %v", got)
