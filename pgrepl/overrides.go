@@ -76,8 +76,9 @@ func (s *Settings) missingConf(ctx context.Context) string {
 	return ""
 }
 
-// permissionProblem returns why an owner or a mode would block a failover or a start, or "".
-// Nothing else shows that, because a server that runs keeps replicating. It needs no server.
+// permissionProblem returns why an owner, a mode or a missing key would block a failover or a
+// start, or "". Nothing else shows that, because a server that runs keeps replicating. It needs no
+// server.
 func (s *Settings) permissionProblem() string {
 	for _, dir := range []string{s.cfg.confDir(), s.cfg.own("")} {
 		if err := s.user.checkWritable(dir); err != nil {
@@ -86,6 +87,12 @@ func (s *Settings) permissionProblem() string {
 				problem += "; check its mode, or " + s.cfg.chownRemedy("chown -R", dir)
 			}
 			return problem
+		}
+	}
+	for _, file := range []string{s.cfg.pairFile(), s.cfg.own("ca.crt")} {
+		if _, err := s.user.ReadFile(file); isMissing(err) || errors.Is(err, os.ErrPermission) {
+			return fmt.Sprintf("the user %s cannot read %s, so PostgreSQL can neither start nor connect to another node; "+
+				"run 'understudy certs rotate %s'", s.cfg.SystemUser, file, s.cfg.NodeName)
 		}
 	}
 	if key, err := os.Lstat(s.cfg.pairFile()); err == nil && key.Mode().Perm()&0o077 != 0 {

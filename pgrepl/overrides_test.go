@@ -304,12 +304,18 @@ func TestWrongPermissionsAreReported(t *testing.T) {
 		{"conf.d", 0o555, 0o755, "cannot write to "},
 		{"understudy", 0o550, 0o750, "cannot write to "},
 		{"understudy/postgres.pem", 0o644, 0o600, "chmod 0600 "},
+		{"understudy/postgres.pem", 0, 0o600, "cannot read "},
+		{"understudy/ca.crt", 0, 0o600, "cannot read "},
 	} {
 		path := filepath.Join(filepath.Dir(a.ConfigFile), c.path)
 		must(t, os.Chmod(path, c.wrong))
 		a.wantProblem(t, c.want+path)
 		must(t, os.Chmod(path, c.mode))
 	}
+	a.wantProblem(t, "")
+	must(t, os.Remove(filepath.Join(filepath.Dir(a.ConfigFile), "understudy/postgres.pem")))
+	a.wantProblem(t, "certs rotate node-a")
+	must(t, a.Access.InstallCertificates(ctxOf(t), a.ca.PEM(), a.ca.Issue(t, a.name, a.Instance.Address, "postgres")))
 	a.wantProblem(t, "")
 }
 
