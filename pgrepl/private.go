@@ -32,11 +32,8 @@ type private struct {
 // decoding needs a primary before PostgreSQL 16. The server runs crash recovery and may write WAL,
 // so the directory cannot follow another node afterwards without a rewind.
 func startPrivate(ctx context.Context, data *DataDir, sessions *sessions) (*private, error) {
-	if exists(rewindMark(data.cfg.DataDir)) {
-		return nil, ErrRewinding
-	}
-	if exists(filepath.Join(data.cfg.DataDir, "backup_label")) {
-		return nil, fmt.Errorf("%w: it is a copy that was never started", ErrRecovering)
+	if err := data.checkCopyFinished(); err != nil {
+		return nil, err
 	}
 	dir, err := os.MkdirTemp("", privatePrefix)
 	if err != nil {
@@ -47,6 +44,17 @@ func startPrivate(ctx context.Context, data *DataDir, sessions *sessions) (*priv
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
 	return p, nil
+}
+
+// checkCopyFinished fails for the result of a rewind or a clone that cannot start as a primary.
+func (d *DataDir) checkCopyFinished() error {
+	if exists(rewindMark(d.cfg.DataDir)) {
+		return ErrRewinding
+	}
+	if exists(filepath.Join(d.cfg.DataDir, "backup_label")) {
+		return fmt.Errorf("%w: it is a copy that was never started", ErrRecovering)
+	}
+	return nil
 }
 
 func (p *private) start(ctx context.Context) error {

@@ -70,7 +70,11 @@ func (s *Setup) DisableAutoStart() (err error) {
 
 // cleanDatabase starts a private server and drops what understudy created in the database.
 func (s *Setup) cleanDatabase(ctx context.Context) error {
-	server, err := startPrivate(ctx, s.data, s.sessions)
+	var server *private
+	err := s.data.reachLastTimeline(ctx)
+	if err == nil {
+		server, err = startPrivate(ctx, s.data, s.sessions)
+	}
 	if errors.Is(err, errNoRole) {
 		return nil // an earlier attempt finished: it drops the role last
 	}

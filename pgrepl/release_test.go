@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
@@ -29,4 +30,40 @@ func TestRewindMarkOfDroppedDatabase(t *testing.T) {
 	if !n.Data.Complete() {
 		t.Error("the mark of the dropped database is left")
 	}
+}
+
+// pg_control learns of a new timeline only when the standby writes a page. Crash recovery alone
+// would end at the fork.
+func TestReleaseKeepsTheCommitsOfANewTimeline(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.62.48.1", "127.62.48.2")
+	a.sql(t, "create table notes (n int)")
+	a.Instance.Stop(t)
+	a.boot(t)
+	must(t, a.Replication.SetQuorum(ctx, cluster.Quorum{Members: []string{"node-b"}, K: 1}))
+	_, err := a.Replication.Promote(ctx)
+	must(t, err)
+	a.sql(t, "insert into notes values (1)")
+	b.Instance.Kill(t)
+
+	must(t, b.Setup.Release(ctx))
+	b.Instance.Start(t)
+	if got := b.query(t, "select count(*)::text from notes"); got != "1" {
+		t.Errorf("%s rows are left of the one that the standby has confirmed", got)
+	}
+}
+
+// PostgreSQL does not start as a standby beside the history of a timeline that it has passed by.
+func TestANewClusterStartsAfterAnAbortedPromotion(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	_, b := newPair(t, "127.62.48.3", "127.62.48.4")
+	_, err := b.Replication.Detach(ctx)
+	must(t, err)
+	must(t, b.Replication.SkipTimelines(ctx, 2))
+	b.Instance.Stop(t)
+
+	must(t, b.Setup.Release(ctx))
+	activate(t, b)
 }
