@@ -42,6 +42,13 @@ func TestBackupRunnerDumpsNoCore(t *testing.T) {
 	}
 }
 
+// systemd skips a unit whose condition fails at a boot, and never starts it later.
+func TestConsulWaitsForTheDiskOfItsCondition(t *testing.T) {
+	if text, err := Unit("understudy-consul.service"); err != nil || !strings.Contains(text, "\nRequiresMountsFor=/var/lib/understudy\n") {
+		t.Errorf("the unit does not wait for /var/lib/understudy: %v", err)
+	}
+}
+
 // The rule matches full unit names and allows nothing else.
 func TestPolkitRule(t *testing.T) {
 	rule, err := PolkitRule([]string{"postgresql@15-main.service", "notes-web.service"}, nil, nil)
