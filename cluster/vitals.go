@@ -15,7 +15,7 @@ type Vitals struct {
 	ChannelProblem string   `json:"channel_problem,omitempty"` // why an alert is not sent
 	TookOverIn     Epoch    `json:"took_over_in,omitempty"`    // see alert.Ledger
 
-	// ConfigProblem says why the daemons could not load understudy.yaml now, such as "is invalid".
+	// ConfigProblem says why the daemons could not use understudy.yaml now, such as "is invalid".
 	ConfigProblem string `json:"config_problem,omitempty"`
 	// Folders are those that understudy.yaml lists now, as in FilesReport.
 	Folders map[string][]string `json:"folders,omitempty"`

@@ -77,7 +77,7 @@ func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 	}
 }
 
-// readConfig returns the folders that understudy.yaml lists now, or why it cannot be loaded. It
+// readConfig returns the folders that understudy.yaml lists now, and why it cannot be used. It
 // leaves out the parser's message. That could quote a secret, and all nodes read this.
 func (v *vitals) readConfig() (folders map[string][]string, problem string) {
 	conf, err := config.LoadFor(v.host.Layout.Root, v.host.Record.Node.PostgresVer)
@@ -93,7 +93,18 @@ func (v *vitals) readConfig() (folders map[string][]string, problem string) {
 	for _, f := range conf.Files {
 		folders[string(v.host.Layout.FilePath(f.Path))] = f.Ignore
 	}
-	return folders, ""
+	return folders, missingFile(node.Host{Config: conf, Layout: v.host.Layout, Record: v.host.Record})
+}
+
+// missingFile says which file of h.Config would keep handler-runner from starting, or returns "".
+func missingFile(h node.Host) string {
+	if h.Record.Member && h.Record.Node.Kind.HasDatabase() && h.CheckPostgresManaged() != nil {
+		return "selects a unit of PostgreSQL that lacks understudy's drop-in"
+	}
+	if _, err := h.BasicAuth(); err != nil {
+		return "names a status.basic_auth_file from which the user understudy cannot read user:password"
+	}
+	return ""
 }
 
 // stateLost reports whether the state directory was deleted or covered while the daemons run.

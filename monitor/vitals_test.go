@@ -69,6 +69,26 @@ func TestABrokenConfigurationIsReported(t *testing.T) {
 	}
 }
 
+// handler-runner needs these files only when it starts. Without the drop-in, a former active node
+// would also boot as a primary.
+func TestMissingFilesOfTheConfigurationAreReported(t *testing.T) {
+	h := &node.Host{Layout: config.Paths(t.TempDir()), Record: node.Record{Member: true, Node: cluster.Node{Kind: cluster.Manager, PostgresVer: 15}}}
+	h.Config.Postgres = config.DebianPostgres(15)
+	v := vitals{host: h}
+	for _, c := range []struct{ file, text, want string }{
+		{h.Layout.Config, "status: {basic_auth_file: /password}", "drop-in"},
+		{h.PostgresDropIn(), "", "status.basic_auth_file"},
+		{filepath.Join(h.Layout.Root, "password"), "user:secret", ""},
+	} {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(c.file), 0o755), os.WriteFile(c.file, []byte(c.text), 0o644)); err != nil {
+			t.Fatal(err)
+		}
+		if folders, got := v.readConfig(); folders == nil || !strings.Contains(got, c.want) || c.want == "" && got != "" {
+			t.Errorf("with %s: got the folders %v and the problem %q, want %q", c.file, folders, got, c.want)
+		}
+	}
+}
+
 func TestTheFoldersAreReadAgain(t *testing.T) {
 	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
 	file, text := v.host.Layout.Config, "files: [{path: /srv/new/, ignore: [app.lock]}]"

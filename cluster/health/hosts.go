@@ -56,7 +56,7 @@ func (j *judge) host(n Node) {
 			"%s has lost its state in /var/lib/understudy%s", n.Name, effect).addCauses("state")
 	}
 	if v.ConfigProblem != "" {
-		j.add(Config, n.Name, Warning, "Repair the file before that host or a daemon restarts. 'understudy doctor' there names an invalid line.",
+		j.add(Config, n.Name, Warning, "Repair it before that host or a daemon restarts. 'understudy doctor' there names an invalid line or a missing drop-in.",
 			"understudy.yaml on %s %s, so the daemons could not start again", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
 	}
 	j.disks(n)
