@@ -280,6 +280,15 @@ func (s store) reconfigure(v cluster.View) {
 	}
 }
 
+// renewConsulConfig gives Consul the settings of this version, from its next start or reload on.
+func (a *adapters) renewConsulConfig() {
+	a.consulConfig.Lock()
+	defer a.consulConfig.Unlock()
+	if err := membership.ConfigureConsul(a.current.Load()); err != nil {
+		a.host.Log.Warn("Consul keeps its former configuration", "error", err)
+	}
+}
+
 func (s store) View(ctx context.Context) (cluster.View, error) {
 	v, err := s.reg.Store.View(ctx)
 	if err == nil {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/base64"
 	"errors"
 	"log/slog"
 	"net"
@@ -52,27 +51,46 @@ func TestAWaitFailsIfTheDiskAboveAFolderIsUnmounted(t *testing.T) {
 	}
 }
 
+// A new version may give Consul other settings, although no option and no member has changed.
+func TestAStartRenewsConsulsConfiguration(t *testing.T) {
+	a := memberAdapters(t)
+	file := a.host.Layout.ConsulConfig()
+	if err := os.WriteFile(file, []byte("{}"), 0o640); err != nil {
+		t.Fatal(err)
+	}
+	a.renewConsulConfig()
+	if text, err := os.ReadFile(file); !strings.Contains(string(text), "rpc_hold_timeout") {
+		t.Errorf("Consul's configuration is %s, %v", text, err)
+	}
+}
+
 // Many goroutines read the host's record without a lock.
 func TestReconfigureLeavesTheSharedRecordAlone(t *testing.T) {
-	host := &node.Host{Layout: config.Paths(t.TempDir()), Log: slog.New(slog.DiscardHandler)}
-	host.Certs = certs.Dir(host.Layout.SSL)
-	host.Record = node.Record{Member: true, Node: cluster.Node{Name: "a", Address: "10.0.0.1", Kind: cluster.Manager}}
-	key := base64.StdEncoding.EncodeToString(make([]byte, 32))
-	setUp := errors.Join(os.MkdirAll(host.Layout.State, 0o755), host.Certs.InstallGossipKey(key), host.Record.Save(host.Layout.Membership()))
-	if _, err := host.MakeSecrets(); errors.Join(setUp, err) != nil {
-		t.Fatal(setUp, err)
-	}
-	a := &adapters{host: host}
-	a.current.Store(host)
+	a := memberAdapters(t)
+	host := a.host
 
 	store{a}.reconfigure(cluster.View{Info: &cluster.Info{}, Nodes: map[string]cluster.Node{"b": {Name: "b", Address: "10.0.0.2", Kind: cluster.Manager}}})
 	if len(host.Record.Members) > 0 {
 		t.Error("the shared record has changed")
 	}
-	if err := (certificates{adapters: a}).KeepGossipKey(key); err != nil {
+	if err := (certificates{adapters: a}).KeepGossipKey(certs.GossipKey()); err != nil {
 		t.Fatal(err)
 	}
 	if text, err := os.ReadFile(host.Layout.ConsulConfig()); !strings.Contains(string(text), "10.0.0.2") {
 		t.Errorf("a new gossip key has dropped the new member from Consul's configuration: %s %v", text, err)
 	}
+}
+
+// memberAdapters returns the adapters of a host that has started a cluster.
+func memberAdapters(t *testing.T) *adapters {
+	host := &node.Host{Layout: config.Paths(t.TempDir()), Log: slog.New(slog.DiscardHandler)}
+	host.Certs = certs.Dir(host.Layout.SSL)
+	host.Record = node.Record{Command: "start", Member: true, Node: cluster.Node{Name: "a", Address: "10.0.0.1", Kind: cluster.Manager}}
+	setUp := errors.Join(os.MkdirAll(host.Layout.State, 0o755), host.Certs.NewGossipKey(), host.Record.Save(host.Layout.Membership()))
+	if _, err := host.MakeSecrets(); errors.Join(setUp, err) != nil {
+		t.Fatal(setUp, err)
+	}
+	a := &adapters{host: host}
+	a.current.Store(host)
+	return a
 }

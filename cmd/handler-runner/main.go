@@ -39,6 +39,7 @@ func run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { return handler.Run(ctx) })
 	group.Go(func() error { return a.journal.Run(ctx) })
 	group.Go(func() error { return a.serve(ctx, handler) })
+	group.Go(func() error { a.renewConsulConfig(); return nil })
 	if a.self.Kind.RunsApplication() {
 		group.Go(func() error { return a.announcer(handler).run(ctx) })
 		group.Go(func() error { return a.syncConfig(ctx, handler) })
