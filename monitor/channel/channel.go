@@ -3,6 +3,7 @@ package channel
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/url"
@@ -10,7 +11,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/alert"
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/node/config"
 )
 
@@ -30,13 +33,24 @@ func All(conf config.Alerts, log *slog.Logger) (all []Channel) {
 		all = append(all, Channel{"hook " + path, hook{path, conf.HookTimeout, log}.send})
 	}
 	if conf.Mail != nil {
-		all = append(all, Channel{"mail", mailer(*conf.Mail).send})
+		all = append(all, Channel{"mail", withShortErrors(mailer(*conf.Mail).send)})
 	}
 	for i, w := range conf.Webhooks {
 		u, _ := url.Parse(w.URL) // config has checked it
-		all = append(all, Channel{fmt.Sprintf("webhook %d (%s)", i+1, u.Host), webhook(w).send})
+		all = append(all, Channel{fmt.Sprintf("webhook %d (%s)", i+1, u.Host), withShortErrors(webhook(w).send)})
 	}
 	return all
+}
+
+// withShortErrors cleans and cuts the errors of send. They can quote whoever answers at the
+// server's address, and become part of the node's report, which others read only up to 1 MiB.
+func withShortErrors(send func(context.Context, alert.Message) error) func(context.Context, alert.Message) error {
+	return func(ctx context.Context, m alert.Message) error {
+		if err := send(ctx, m); err != nil {
+			return errors.New(logs.Cut(cluster.OneLine(err.Error()), 2*logs.Short))
+		}
+		return nil
+	}
 }
 
 // readSecret reads a secret each time that it is needed, so that a new one needs no restart.

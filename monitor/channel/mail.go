@@ -3,6 +3,7 @@ package channel
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
 	"strconv"
 	"time"
@@ -60,9 +61,9 @@ func (m mailer) client() (*mail.Client, error) {
 	case config.MailImplicit:
 		options = append(options, mail.WithSSL())
 	case config.MailPlain:
-		options = append(options, mail.WithTLSPolicy(mail.NoTLS))
+		options = append(options, mail.WithTLSPolicy(mail.NoTLS), mail.WithDialContextFunc(dialLimited))
 	default:
-		options = append(options, mail.WithTLSPolicy(mail.TLSMandatory))
+		options = append(options, mail.WithTLSPolicy(mail.TLSMandatory), mail.WithDialContextFunc(dialLimited))
 	}
 	if m.User != "" {
 		password, err := readSecret(m.PasswordFile)
@@ -73,3 +74,23 @@ func (m mailer) client() (*mail.Client, error) {
 	}
 	return mail.NewClient(host, options...)
 }
+
+// maxAnswers is how much a server may send for one mail, with its certificates.
+const maxAnswers = 1 << 20
+
+// dialLimited opens a connection that ends after maxAnswers. The server's greeting comes before
+// TLS, and the library would keep an endless one in memory.
+func dialLimited(ctx context.Context, network, address string) (net.Conn, error) {
+	c, err := new(net.Dialer).DialContext(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	return limitedConn{c, io.LimitReader(c, maxAnswers)}, nil
+}
+
+type limitedConn struct {
+	net.Conn
+	answers io.Reader
+}
+
+func (c limitedConn) Read(p []byte) (int, error) { return c.answers.Read(p) }
