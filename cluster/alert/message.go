@@ -30,8 +30,8 @@ func (l *Ledger) Message(i Incident, s health.Snapshot, changes []history.Change
 	if s.View.Info != nil {
 		m.Cluster = s.View.Info.ID
 	}
+	now := health.Alarms(s)
 	for _, a := range l.Alarms() {
-		now := health.Alarms(s)
 		if j := slices.IndexFunc(now, func(b health.Alarm) bool { return b.Key() == a.Key() }); j >= 0 {
 			a = now[j]
 		}

@@ -101,6 +101,7 @@ func Alarms(s Snapshot) []Alarm {
 			continue
 		}
 		n.Report.Config, n.Report.Vitals.Disks = limitList(n.Report.Config), limitList(n.Report.Vitals.Disks)
+		n.Report.Checks = limitList(n.Report.Checks)
 		j.database(n)
 		j.application(n)
 		j.config(n)

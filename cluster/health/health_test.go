@@ -269,6 +269,7 @@ func TestLongListsInAReportCostLittle(t *testing.T) {
 	s := healthy()
 	s.Nodes[1].Report.Config = make([]cluster.ConfigStatus, 50_000)
 	s.Nodes[1].Report.Vitals.Disks = make([]cluster.Disk, 50_000)
+	s.Nodes[1].Report.Checks = slices.Repeat(cluster.AppChecks{{Status: cluster.AppFailing}}, 50_000)
 	if n := testing.AllocsPerRun(1, func() { Alarms(s) }); n >= 50_000 {
 		t.Errorf("%v allocations", n)
 	}
