@@ -93,6 +93,6 @@ func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed stri
 	}
 	fmt.Fprintf(out(c), "The cluster has a new CA and a new gossip key. Update your copies of %s.\n", m.host.Certs.CAFile())
 	fmt.Fprintf(out(c), "You must replace the other secrets that %s had: the backup key, the credentials for S3, the tokens of jobs, "+
-		"and the application's passwords.\n", removed)
+		"and the passwords of the application and of the dashboard's users.\n", removed)
 	return nil
 }
