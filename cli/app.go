@@ -134,4 +134,5 @@ func exactArgs(c *urfave.Context, names ...string) ([]string, error) {
 	return args, nil
 }
 
-func out(c *urfave.Context) io.Writer { return c.App.Writer }
+// out returns the standard output for text. Data, which must stay as it is, goes to c.App.Writer.
+func out(c *urfave.Context) io.Writer { return textWriter{c.App.Writer} }

@@ -253,7 +253,6 @@ func exportDivergence(c *urfave.Context) error {
 		return err
 	}
 	defer changes.Close()
-	w := out(c)
 	if name := c.String("output"); name != "" {
 		f, err := os.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600)
 		if err != nil {
@@ -262,7 +261,7 @@ func exportDivergence(c *urfave.Context) error {
 		err = write(f, format, h.Summary, changes)
 		return errors.Join(err, f.Sync(), f.Close())
 	}
-	return write(w, format, h.Summary, changes)
+	return write(c.App.Writer, format, h.Summary, changes)
 }
 
 func write(w io.Writer, format string, s divergence.Summary, changes io.Reader) error {

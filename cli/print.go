@@ -24,13 +24,13 @@ func jsonFlag() urfave.Flag { return &urfave.BoolFlag{Name: "json", Usage: "prin
 // show prints v as JSON if --json is set. Otherwise it calls text.
 func show(c *urfave.Context, v any, text func(io.Writer)) error {
 	if c.Bool("json") {
-		enc := json.NewEncoder(out(c))
+		enc := json.NewEncoder(c.App.Writer)
 		enc.SetIndent("", "  ")
 		return enc.Encode(v)
 	}
 	var all strings.Builder
 	text(&all)
-	fmt.Fprint(out(c), PrintableText(all.String()))
+	fmt.Fprint(out(c), all.String())
 	return nil
 }
 
@@ -38,6 +38,16 @@ func show(c *urfave.Context, v any, text func(io.Writer)) error {
 // text from other nodes or from the application, which must not control the operator's terminal.
 func PrintableText(text string) string {
 	return strings.Map(blankControl, text)
+}
+
+// textWriter applies PrintableText to each write, which must hold whole characters.
+type textWriter struct{ w io.Writer }
+
+func (t textWriter) Write(p []byte) (int, error) {
+	if _, err := io.WriteString(t.w, PrintableText(string(p))); err != nil {
+		return 0, err
+	}
+	return len(p), nil
 }
 
 // printableWriter is PrintableText for a stream. A character may span two writes, so Close writes

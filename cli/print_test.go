@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	urfave "github.com/urfave/cli/v2"
+
 	"github.com/understudy-ha/understudy/membership"
 )
 
@@ -18,5 +20,14 @@ func TestProgressSaysWhyAStepWasSkipped(t *testing.T) {
 		if step, note, _ := strings.Cut(out.String(), "\n"); !strings.HasPrefix(step, "skip  ") || strings.TrimSpace(note) != want {
 			t.Errorf("got %q, want a skipped step with the note %q", &out, want)
 		}
+	}
+}
+
+// Any database role can put a text into a warning, as the version of a collation.
+func TestOutputCannotSteerATerminal(t *testing.T) {
+	var text strings.Builder
+	printWarnings(out(urfave.NewContext(&urfave.App{Writer: &text}, nil, nil)), "version \x1b[2J\u009b")
+	if want := "Warning: version  [2J .\n"; text.String() != want {
+		t.Errorf("got %q, want %q", &text, want)
 	}
 }
