@@ -146,9 +146,23 @@ func (q *Queue) Start(ctx context.Context) error {
 	return q.river.Start(ctx)
 }
 
+// future is an SQL expression. A later date of a past event comes from a clock that was ahead.
+const future = `now() + interval '1 minute'`
+
+// redateSQL moves such dates of waiting jobs to now. Each job would otherwise wait until its date,
+// and keep its schedule from adding another. A retry then waits for its delay again.
+const redateSQL = `with retries as (update attempts set ended_at = now()
+		where ended_at > ` + future + ` and job_id in (select id from river_job where state = 'scheduled') returning job_id)
+	update river_job set state = 'available', scheduled_at = now() where state in ('available', 'scheduled')
+		and (state = 'available' and scheduled_at > ` + future + ` or id in (select job_id from retries))`
+
 // Requeue delivers the jobs again that River handed out at least age ago, and that nobody works on.
-// That happens when the reply to a commit is lost.
+// That happens when the reply to a commit is lost. It also delivers the jobs that a wrong clock has
+// put off.
 func (q *Queue) Requeue(ctx context.Context, age time.Duration) error {
+	if _, err := q.pool.Exec(ctx, redateSQL); err != nil {
+		return err
+	}
 	q.mu.Lock()
 	working := slices.AppendSeq([]int64{}, maps.Keys(q.working))
 	q.mu.Unlock()

@@ -69,15 +69,16 @@ func (q *Queue) Log(ctx context.Context, c jobs.Cursor) (l jobs.Log, err error) 
 }
 
 // Summaries counts the jobs of each name that is declared, or that has jobs which have not ended.
+// It ignores results that are dated in the future, because they would hide the later ones.
 func (q *Queue) Summaries(ctx context.Context) ([]cluster.JobSummary, error) {
 	rows, _ := q.pool.Query(ctx, `with
 		unfinished as (select queue as name, count(*) as total,
 				count(*) filter (where state = 'running' and exists (select from attempts where job_id = id and outcome is null)) as running
 			from river_job where state in ('available', 'running', 'scheduled', 'retryable') group by 1),
 		failures as (select queue as name, count(*) as failed, max(finalized_at) as failed_at
-			from river_job where state = 'discarded' and finalized_at > now() - interval '24 hours' group by 1)
+			from river_job where state = 'discarded' and finalized_at between now() - interval '24 hours' and `+future+` group by 1)
 		select name, coalesce(running, 0), coalesce(total - running, 0), coalesce(failed, 0), failed_at,
-			(select max(finalized_at) from river_job where state = 'completed' and queue = name)
+			(select max(finalized_at) from river_job where state = 'completed' and queue = name and finalized_at <= `+future+`)
 		from declarations full join unfinished using (name) left join failures using (name) order by name`)
 	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (s cluster.JobSummary, err error) {
 		err = row.Scan(&s.Name, &s.Running, &s.Waiting, &s.Failed, (*zeronull.Timestamptz)(&s.LastFailure), (*zeronull.Timestamptz)(&s.LastSuccess))
