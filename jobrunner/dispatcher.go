@@ -36,7 +36,7 @@ type dispatcher struct {
 
 	next     sync.Map // the next time of a schedule, by name
 	failedAt sync.Map // the time of the last event about a failure, by name
-	whyStuck sync.Map // why a job's last try has not started, or cannot be saved, by ID
+	whyStuck sync.Map // why a job's last try has not started, or cannot be saved, by ID; for a schedule, by name
 }
 
 // dispatch opens the queue, and works on it until ctx ends.
@@ -87,6 +87,9 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 	for err == nil {
 		next := times.Next(last)
 		d.next.Store(j.Name, next)
+		if next.After(time.Now()) {
+			d.whyStuck.Delete(j.Name)
+		}
 		if wait.Sleep(ctx, min(time.Until(next), time.Second)) != nil {
 			break
 		}
@@ -104,6 +107,9 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 			d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %s has missed its run at %s, and skips it", j.Name, next.Format(time.RFC3339)), nil)
 		}
 		last = now
+	}
+	if err != nil {
+		d.whyStuck.Store(j.Name, waitReason(j.Name, fmt.Errorf("the schedule cannot add a run: %w", err)))
 	}
 	return err
 }
@@ -143,6 +149,7 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 	}
 	defer d.nodes.count(f.node.Name, -1)
 	if f.token, err = d.queue.Begin(ctx, job.ID, f.node.Name); err != nil {
+		d.whyStuck.Store(job.ID, waitReason(job.Name, fmt.Errorf("an attempt cannot be recorded: %w", err)))
 		return err
 	}
 	f.giveUp = time.Now().Add(declared.Timeout + giveUpAfter) // only now: the commit may have waited for a standby

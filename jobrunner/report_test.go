@@ -6,12 +6,15 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/jobs"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/jobrunner/queue"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // refusingExecutor answers every order with an error that has this message.
@@ -48,4 +51,35 @@ func TestARefusalCannotMakeTheReportLong(t *testing.T) {
 	if len(text) > 16<<10 || !strings.Contains(r.Problem, "no room") {
 		t.Errorf("the report has %d bytes; problem: %.200s", len(text), r.Problem)
 	}
+}
+
+// The database still answers the report's query, but refuses a write.
+func TestRefusedWritesAreReported(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.15.173", "true", false)
+	n.host.Config.Jobs[0].Schedule = "@every 1s"
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	d := n.newTerm(ctx, t)
+	n.problem.Store(new(""))
+	n.dispatcher.Store(d)
+	expect := func(isReported bool) {
+		t.Helper()
+		must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+			return strings.Contains(n.report(ctx).Problem, "permission denied") == isReported, ctx.Err()
+		}))
+	}
+
+	execute(t, n.db, "revoke insert on understudy_jobs.river_job, understudy_jobs.attempts from "+pgrepl.JobsRole)
+	go wait.Retry(ctx, 50*time.Millisecond, func() error { return d.schedule(ctx, n.host.Config.Jobs[0]) })
+	expect(true)
+	execute(t, n.db, "grant insert on understudy_jobs.river_job to "+pgrepl.JobsRole)
+	expect(false)
+
+	id, err := d.queue.Enqueue(ctx, jobs.Request{Name: "import"})
+	must(t, err)
+	go d.work(ctx, queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }})
+	expect(true)
+	execute(t, n.db, "grant insert on understudy_jobs.attempts to "+pgrepl.JobsRole)
+	expect(false)
 }
