@@ -51,6 +51,9 @@ type BackupReport struct {
 	Problem      string               `json:"problem,omitempty"`
 	DrillProblem string               `json:"drill_problem,omitempty"`
 
+	// Others lists further problems that may have another cause than Problem.
+	Others []string `json:"others,omitempty"`
+
 	// See backups.State.
 	FilesFailedVerify bool   `json:"files_failed_verify,omitempty"`
 	DamagedOn         string `json:"damaged_on,omitempty"`

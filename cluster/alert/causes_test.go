@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 )
 
 // The first two troubles of each case have one cause, and the last has another.
@@ -93,4 +94,23 @@ func TestTwoCausesOfTheBackupAlarmAreSentOnceEach(t *testing.T) {
 		sent = append(sent, w.run(time.Minute)...)
 	}
 	expect(t, sent, RaiseAlarm, RaiseAlarm)
+}
+
+// A backup of the database can fail for days, as after a clock was ahead.
+func TestAFailingBackupHidesNoOther(t *testing.T) {
+	w, now := newWorld(), time.Now()
+	s := backups.State{Since: now}
+	fail := func(task backups.Task) []Message {
+		s.Change(task, func(r *backups.Run) { r.Node, r.Error = "b", "no room" })
+		w.report = func(r *cluster.Report) { r.Vitals.Backups = s.Report(true, now) }
+		return w.run(time.Minute)
+	}
+	expect(t, fail(backups.Database), RaiseAlarm)
+	sent := fail(backups.Files)
+	expect(t, sent, RaiseAlarm)
+	if text := sent[0].Events[0].Text; !strings.Contains(text, "backup of the files") {
+		t.Errorf("the alert says: %s", text)
+	}
+	s.Archive.Problem = "no room"
+	expect(t, fail(backups.WAL), RaiseAlarm) // one fault, and one message
 }

@@ -341,8 +341,10 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 			problems = append(problems, DescribeForeign(n.Foreign))
 		}
 	}
-	if s.Archive.Problem != "" {
-		problems = append(problems, "WAL is not archived: "+s.Archive.Problem)
+	others := []string{s.problem(Database, now), s.problem(Files, now)}
+	if s.Archive.Problem != "" { // the tasks then probably fail for the same reason
+		others = []string{"WAL is not archived: " + s.Archive.Problem}
+		problems = append(problems, others...)
 	}
 	for _, t := range Tasks() {
 		r.Succeeded[string(t)] = s.Runs[t].Succeeded
@@ -362,6 +364,7 @@ func (s State) Report(configured bool, now time.Time) cluster.BackupReport {
 	r.Problem = cmp.Or(append(problems,
 		describeDifferent(s, now, "the managers name different repositories", func(n Node) string { return n.Repository }),
 		describeDifferent(s, now, "the managers have different values of keep_days", func(n Node) int { return n.KeepDays }))...)
+	r.Others = slices.DeleteFunc(others, func(p string) bool { return p == "" || p == r.Problem })
 	return r
 }
 

@@ -216,9 +216,11 @@ func (j *judge) address() {
 // backups takes the judgment of the active node's monitor, so that a witness needs no repository.
 func (j *judge) backups() {
 	report := j.Node(j.active).Report.Vitals.Backups
-	if report.Problem != "" {
-		j.add(Backup, "", Warning, "See 'understudy backup schedule'. Fix the cause, and run 'understudy backup create'.", "%s", report.Problem).
-			addCauses(withoutDetails(report.Problem)...)
+	for _, problem := range append([]string{report.Problem}, limitList(report.Others)...) {
+		if problem != "" {
+			j.add(Backup, "", Warning, "See 'understudy backup schedule'. Fix the cause, and run 'understudy backup create'.", "%s", problem).
+				addCauses(withoutDetails(problem)...)
+		}
 	}
 	// Without the section backup, a monitor reports a problem only if backups are on.
 	lacksSection := func(r cluster.BackupReport) bool { return !r.Configured && r.Problem != "" }
