@@ -10,7 +10,7 @@ import (
 	"github.com/understudy-ha/understudy/jobrunner/queue"
 )
 
-// The clock was a day ahead, and is right again. Job 1 was enqueued then, and job 2 has failed then.
+// The clock was a day ahead, and is right again. Job 1 was enqueued then, and job 2 failed then.
 // Job 3 has failed since, and must still wait for its retry.
 func TestJobsOfAClockThatWasAheadRun(t *testing.T) {
 	t.Parallel()
