@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"maps"
 	"net"
 	"reflect"
 	"slices"
@@ -14,7 +15,6 @@ import (
 
 	"github.com/syncthing/syncthing/lib/protocol"
 
-	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
@@ -30,6 +30,8 @@ const (
 	readyLabel = "ready in epoch "
 	// scanningLabel follows the epoch while the index lacks changes that take long to read.
 	scanningLabel = ", scanning"
+	// unmergedLabel is followed by the names of the nodes whose last files may be missing.
+	unmergedLabel = ", unmerged "
 	// lostIndexLabel ends the label of a folder whose index was lost.
 	lostIndexLabel = ", index lost"
 )
@@ -107,11 +109,11 @@ func (l *link) send() {
 	var last []protocol.Folder
 	for due := true; ; {
 		changed := l.engine.changed.next()
-		epoch := l.engine.role.get().epoch
+		role := l.engine.role.get()
 		var ready []protocol.Folder
 		for _, f := range l.engine.folders {
 			if scanning := f.isScanningLong(); l.announce(f) {
-				ready = append(ready, protocol.Folder{ID: f.ID, Label: f.label(epoch, scanning)})
+				ready = append(ready, protocol.Folder{ID: f.ID, Label: f.label(role, scanning)})
 			}
 		}
 		// A new epoch cannot wait for the next tick: a host that shuts down may be gone by then.
@@ -132,10 +134,13 @@ func (l *link) send() {
 func sameLabel(a, b protocol.Folder) bool { return a.ID == b.ID && a.Label == b.Label }
 
 // label describes a ready folder in a heartbeat.
-func (f *folder) label(epoch cluster.Epoch, scanning bool) string {
-	label := fmt.Sprint(readyLabel, epoch)
+func (f *folder) label(role roleState, scanning bool) string {
+	label := fmt.Sprint(readyLabel, role.epoch)
 	if scanning {
 		label += scanningLabel
+	}
+	if len(role.Unmerged) > 0 {
+		label += unmergedLabel + strings.Join(slices.Sorted(maps.Keys(role.Unmerged)), " ")
 	}
 	if t := f.top.Load(); t != nil {
 		label += t.label()
@@ -144,6 +149,13 @@ func (f *folder) label(epoch cluster.Epoch, scanning bool) string {
 		label += lostIndexLabel
 	}
 	return label
+}
+
+// unmergedOf returns the names that follow unmergedLabel.
+func unmergedOf(label string) []string {
+	_, names, _ := strings.Cut(label, unmergedLabel)
+	names, _, _ = strings.Cut(names, ",")
+	return strings.Fields(names)
 }
 
 // isScanningLong reports whether a large file waits to be hashed, or any scan takes long.
@@ -193,6 +205,11 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 		readyFolders[c.ID] = err == nil
 		if l.engine.folder(c.ID) == nil {
 			beat.unlisted = c.ID
+		}
+		for _, name := range unmergedOf(c.Label) {
+			if _, isMember := l.engine.network.all()[name]; isMember {
+				l.engine.role.noteUnmerged(name, l.peer.name, beat.at)
+			}
 		}
 		beat.scanning = beat.scanning || strings.Contains(c.Label, scanningLabel)
 		beat.indexLost = beat.indexLost || strings.HasSuffix(c.Label, lostIndexLabel)

@@ -91,6 +91,17 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 	})
 }
 
+// noteUnmerged records that the last files of a node may be missing, if the active node says so.
+// This node may have joined later, or may have been offline while that node was active.
+func (r *role) noteUnmerged(node, sender string, now time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s := &r.state
+	if _, known := s.Unmerged[node]; !known && sender == s.active && node != sender {
+		s.Unmerged[node] = takeover{At: now, Epoch: s.epoch}
+	}
+}
+
 func (r *role) merged(node string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -96,16 +96,20 @@ func TestUnknownOwnerOfTheTop(t *testing.T) {
 
 func TestTopInARollingUpgrade(t *testing.T) {
 	f, mine := &folder{}, top{Mode: 0o750, Owner: &cluster.FileOwner{User: "app", UID: 7}}
+	role := roleState{epoch: 3, roleHistory: roleHistory{Unmerged: map[string]takeover{"a": {}, "b": {}}}}
 	f.indexLost.Store(true)
-	if _, found := topOf(f.label(3, true)); found {
+	if _, found := topOf(f.label(role, true)); found {
 		t.Error("the label of an older version has a top")
 	}
 	f.top.Store(&localTop{top: mine})
-	label, epoch := f.label(3, true), 0
+	label, epoch := f.label(role, true), 0
 	if _, err := fmt.Sscanf(label, "ready in epoch %d", &epoch); err != nil || epoch != 3 || !strings.HasSuffix(label, ", index lost") {
 		t.Errorf("an older version cannot read %q: %v", label, err)
 	}
 	if got, found := topOf(label); !found || !got.matches(mine) {
 		t.Errorf("%q has the top %+v", label, got)
+	}
+	if got := fmt.Sprint(unmergedOf(label)); got != "[a b]" {
+		t.Errorf("%q has the unmerged nodes %s", label, got)
 	}
 }

@@ -83,3 +83,25 @@ func TestAFormerActiveNodeThatStillHashesProvesNothing(t *testing.T) {
 	resume()
 	eventually(t, "the warning ends", func() bool { return len(b.report().Unmerged) == 0 })
 }
+
+// c has never seen a as the active node, so only b can tell it.
+func TestANodeThatJoinsLaterWarnsOfMissingFilesToo(t *testing.T) {
+	st, s := newTestNodes(t, "a", "b", "c")
+	a, b, c := s[0], s[1], s[2]
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.sendTo(b)
+	a.stop()
+	a.write("unsent", "1")
+	st.activate("b", 2)
+	c.run()
+	inSync(t, 2, b, c)
+	st.handOver(c, 3)
+	if r := c.report(); !slices.Contains(r.Unmerged, "a") {
+		t.Fatalf("c believes that it has all files of a: %+v", r)
+	}
+	a.run()
+	eventually(t, "the warning ends", func() bool { return len(c.report().Unmerged) == 0 })
+	has(t, "unsent", "1", c)
+}
