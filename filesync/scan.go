@@ -207,7 +207,9 @@ func (s *scan) visit(name string, flags scanFlags) error {
 		s.small.add(name, deep|flags) // it changed just now
 		err = nil
 	}
-	s.unreadable.set(name, err)
+	if _, unread := s.forLarge[name]; err != nil || !unread { // only reading it ends a file's error
+		s.unreadable.set(name, err)
+	}
 	if len(s.batch) >= batchFiles || s.bytes >= batchBytes {
 		if err := s.record(); err != nil {
 			return err

@@ -186,3 +186,24 @@ func TestLongNamesDoNotMakeTheReportLong(t *testing.T) {
 		t.Errorf("the report has %d bytes; problem: %.100s", len(text), r.Problem)
 	}
 }
+
+// Every wait scans the unreadable names again. Another wait must not succeed meanwhile.
+func TestALargeFileStaysUnreadableUntilItIsRead(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("video", strings.Repeat("v", largeFile))
+	a.sendTo(b)
+	s, _ := a.engine.folders[0].state()
+	root, err := s.openRoot()
+	must(t, err)
+	defer root.Close()
+	s.unreadable.set("video", unix.EIO)
+	small := scan{session: s, root: root, forLarge: map[string]scanFlags{}}
+	must(t, small.visit("video", rehash))
+	if r := a.report(); !strings.Contains(r.Problem, "cannot read") {
+		t.Fatalf("nothing has read the file, but a reports %+v", r)
+	}
+	a.sendTo(b)
+	if r := a.report(); r.Problem != "" {
+		t.Fatalf("the file was read, but a reports %+v", r)
+	}
+}
