@@ -15,6 +15,7 @@ import (
 
 	"github.com/syncthing/syncthing/lib/protocol"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
@@ -30,8 +31,9 @@ const (
 	readyLabel = "ready in epoch "
 	// scanningLabel follows the epoch while the index lacks changes that take long to read.
 	scanningLabel = ", scanning"
-	// unmergedLabel is followed by the names of the nodes whose last files may be missing.
-	unmergedLabel = ", unmerged "
+	// unmergedLabel is followed by NAME@EPOCH for each node whose last files may be missing. The
+	// epoch is that of its successor.
+	unmergedLabel = ", unmerged"
 	// lostIndexLabel ends the label of a folder whose index was lost.
 	lostIndexLabel = ", index lost"
 )
@@ -140,7 +142,10 @@ func (f *folder) label(role roleState, scanning bool) string {
 		label += scanningLabel
 	}
 	if len(role.Unmerged) > 0 {
-		label += unmergedLabel + strings.Join(slices.Sorted(maps.Keys(role.Unmerged)), " ")
+		label += unmergedLabel
+	}
+	for _, name := range slices.Sorted(maps.Keys(role.Unmerged)) {
+		label += fmt.Sprintf(" %s@%d", name, role.Unmerged[name].Epoch)
 	}
 	if t := f.top.Load(); t != nil {
 		label += t.label()
@@ -151,11 +156,19 @@ func (f *folder) label(role roleState, scanning bool) string {
 	return label
 }
 
-// unmergedOf returns the names that follow unmergedLabel.
-func unmergedOf(label string) []string {
-	_, names, _ := strings.Cut(label, unmergedLabel)
-	names, _, _ = strings.Cut(names, ",")
-	return strings.Fields(names)
+// unmergedOf returns the epochs that follow unmergedLabel, by the name of the node.
+func unmergedOf(label string) map[string]cluster.Epoch {
+	_, list, _ := strings.Cut(label, unmergedLabel)
+	list, _, _ = strings.Cut(list, ",")
+	epochs := map[string]cluster.Epoch{}
+	for field := range strings.FieldsSeq(list) {
+		name, number, _ := strings.Cut(field, "@")
+		var epoch cluster.Epoch
+		if _, err := fmt.Sscanf(number, "%d", &epoch); err == nil {
+			epochs[name] = epoch
+		}
+	}
+	return epochs
 }
 
 // isScanningLong reports whether a large file waits to be hashed, or any scan takes long.
@@ -206,9 +219,9 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 		if l.engine.folder(c.ID) == nil {
 			beat.unlisted = c.ID
 		}
-		for _, name := range unmergedOf(c.Label) {
+		for name, epoch := range unmergedOf(c.Label) {
 			if _, isMember := l.engine.network.all()[name]; isMember {
-				l.engine.role.noteUnmerged(name, l.peer.name, beat.at)
+				l.engine.role.noteUnmerged(name, l.peer.name, takeover{At: beat.at, Epoch: epoch})
 			}
 		}
 		beat.scanning = beat.scanning || strings.Contains(c.Label, scanningLabel)

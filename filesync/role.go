@@ -92,13 +92,14 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 }
 
 // noteUnmerged records that the last files of a node may be missing, if the active node says so.
-// This node may have joined later, or may have been offline while that node was active.
-func (r *role) noteUnmerged(node, sender string, now time.Time) {
+// This node may have joined later, or may have been offline while that node was active. The
+// takeover has its original epoch, so a proof that this node has heard since then still counts.
+func (r *role) noteUnmerged(node, sender string, t takeover) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := &r.state
 	if _, known := s.Unmerged[node]; !known && sender == s.active && node != sender {
-		s.Unmerged[node] = takeover{At: now, Epoch: s.epoch}
+		s.Unmerged[node] = t
 	}
 }
 

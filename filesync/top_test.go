@@ -96,7 +96,7 @@ func TestUnknownOwnerOfTheTop(t *testing.T) {
 
 func TestTopInARollingUpgrade(t *testing.T) {
 	f, mine := &folder{}, top{Mode: 0o750, Owner: &cluster.FileOwner{User: "app", UID: 7}}
-	role := roleState{epoch: 3, roleHistory: roleHistory{Unmerged: map[string]takeover{"a": {}, "b": {}}}}
+	role := roleState{epoch: 3, roleHistory: roleHistory{Unmerged: map[string]takeover{"a": {Epoch: 2}, "b": {Epoch: 3}}}}
 	f.indexLost.Store(true)
 	if _, found := topOf(f.label(role, true)); found {
 		t.Error("the label of an older version has a top")
@@ -109,7 +109,7 @@ func TestTopInARollingUpgrade(t *testing.T) {
 	if got, found := topOf(label); !found || !got.matches(mine) {
 		t.Errorf("%q has the top %+v", label, got)
 	}
-	if got := fmt.Sprint(unmergedOf(label)); got != "[a b]" {
+	if got := fmt.Sprint(unmergedOf(label)); got != "map[a:2 b:3]" {
 		t.Errorf("%q has the unmerged nodes %s", label, got)
 	}
 }

@@ -105,3 +105,28 @@ func TestANodeThatJoinsLaterWarnsOfMissingFilesToo(t *testing.T) {
 	eventually(t, "the warning ends", func() bool { return len(c.report().Unmerged) == 0 })
 	has(t, "unsent", "1", c)
 }
+
+// c was offline when a proved that it has sent everything. That proof must still count on b.
+func TestAWarningThatHasEndedDoesNotComeBackFromAnotherNode(t *testing.T) {
+	st, s := newTestNodes(t, "a", "b", "c")
+	a, b, c := s[0], s[1], s[2]
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	c.run()
+	inSync(t, 1, a, b, c)
+	c.stop()
+	st.handOver(b, 2)
+	eventually(t, "b has the last files of a", func() bool { return len(b.report().Unmerged) == 0 })
+	a.stop()
+	c.run()
+	inSync(t, 2, b, c)
+	st.handOver(c, 3)
+	eventually(t, "b hears c", func() bool { return b.engine.network.lastHeard("c").epoch == 3 && b.engine.role.get().epoch == 3 })
+	first := b.engine.network.lastHeard("c").at
+	eventually(t, "b hears c again", func() bool { return b.engine.network.lastHeard("c").at.After(first) })
+	st.handOver(b, 4)
+	if r := b.report(); slices.Contains(r.Unmerged, "a") {
+		t.Fatalf("b misses files of a again: %+v", r)
+	}
+}
