@@ -40,11 +40,14 @@ func (d *DataDir) reachLastTimeline(ctx context.Context) error {
 	unreached := above(files, max(control.Timeline, control.MinRecoveryEnd.Timeline))
 	for _, file := range slices.Backward(unreached) {
 		timeline := timelineOf(filepath.Base(file)[:8])
+		if !d.hasSegments(timeline) {
+			continue
+		}
 		history, err := d.History(ctx, timeline)
 		if err != nil {
 			return err
 		}
-		if d.hasSegments(timeline) && history.Contains(timeline, wal.Position{Timeline: control.Timeline, LSN: control.Checkpoint}) &&
+		if history.Contains(timeline, wal.Position{Timeline: control.Timeline, LSN: control.Checkpoint}) &&
 			(control.MinRecoveryEnd.LSN == 0 || history.Contains(timeline, control.MinRecoveryEnd)) {
 			return d.replayAndPromote(ctx, timeline)
 		}
