@@ -163,6 +163,7 @@ func (s Sequence) SQL() string {
 const scriptAdvice = `-- Run this as the owner of the tables, not as a superuser.
 -- Triggers fire again, although their effects are among these changes. Disable those that write.
 -- If an insert fails on its key, later transactions may refer to another row with that key.
+-- This script has all changes. Delete those that "divergence apply --yes" has applied.
 `
 
 // WriteSQL writes an export as a psql script that keeps the original transactions. The script has
