@@ -286,7 +286,7 @@ func judgeStorage(free int64, full bool, err error) finding {
 // judgeHanging judges a write that has not finished. The check fails one TTL after the last write
 // that succeeded.
 func judgeHanging(lasts, ttl time.Duration) finding {
-	text := fmt.Sprintf("hangs: a write has not ended for %s", lasts.Round(time.Second))
+	text := fmt.Sprintf("hangs: %s for %s", cluster.HangHint, lasts.Round(time.Second))
 	if lasts < ttl {
 		return finding{transient, text}
 	}

@@ -21,6 +21,10 @@ func IsFull(free int64, wasFull bool) bool {
 // FullHint is part of the storage check's output if the disk is full.
 const FullHint = "is full"
 
+// HangHint is part of the storage check's output if its write has not ended. That write also waits
+// while postgres-helper does not answer.
+const HangHint = "a write has not ended"
+
 // MountHint is part of the storage check's output if the folder of the data directory is missing.
 const MountHint = "is the right disk mounted?"
 

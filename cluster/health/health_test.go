@@ -144,11 +144,12 @@ func TestEveryKindHasARow(t *testing.T) {
 
 func TestTheRemedyFitsTheCause(t *testing.T) {
 	for want, spoil := range map[string]func(n *Node){
-		"Check the host":            func(n *Node) { n.Online = false },
-		"Most voters were reverted": func(n *Node) { n.Online, n.WrongKey = false, true },
-		"Free some space":           func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "no space left on device" },
-		"journalctl -k":             func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "read-only file system" },
-		"Mount the right disk":      func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "missing; " + cluster.MountHint },
+		"Check the host":             func(n *Node) { n.Online = false },
+		"Most voters were reverted":  func(n *Node) { n.Online, n.WrongKey = false, true },
+		"Free some space":            func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "no space left on device" },
+		"journalctl -k":              func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "read-only file system" },
+		"understudy-postgres-helper": func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "hangs: a write has not ended for 28s" },
+		"Mount the right disk":       func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "missing; " + cluster.MountHint },
 	} {
 		s := healthy()
 		spoil(&s.Nodes[1])

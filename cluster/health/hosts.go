@@ -43,6 +43,8 @@ func (j *judge) host(n Node) {
 			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
 		case strings.Contains(output, cluster.FullHint), strings.Contains(output, "no space left"):
 			remedy = makeRoom
+		case strings.Contains(output, cluster.HangHint):
+			remedy = "Check that understudy-postgres-helper runs, because it makes that write. " + remedy
 		}
 		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output).addCauses("storage")
 	}
