@@ -82,14 +82,17 @@ func (b Branch) discarded(tl wal.Timeline, at time.Time, span Span, files []File
 
 // leftByMinority reports whether a minority has opened the branch's first timeline after tl.
 func (b Branch) leftByMinority(tl wal.Timeline) bool {
-	parent := wal.Timeline(0)
+	var parent wal.Fork
 	for _, fork := range b.History {
-		if fork.Timeline > tl {
-			return cluster.IsMinorityTimeline(fork.Timeline, parent)
+		switch {
+		case fork.LSN == parent.LSN: // an empty placeholder, by which a minority skips to its timeline
+		case fork.Timeline > tl:
+			return cluster.IsMinorityTimeline(fork.Timeline, parent.Timeline)
+		default:
+			parent = fork
 		}
-		parent = fork.Timeline
 	}
-	return cluster.IsMinorityTimeline(b.Timeline, parent)
+	return cluster.IsMinorityTimeline(b.Timeline, parent.Timeline)
 }
 
 // Warning says which of the two histories the restore of a time follows, or returns "".

@@ -21,7 +21,9 @@ func TestFindDiscarded(t *testing.T) {
 	usual := spans{2: span(0, 30), 3: span(40, 50), 48: span(40, 50), 49: span(50, 60), 1000: span(40, 50)}
 	copied := spans{2: span(90, 90), 3: span(90, 90)}
 	twice := spans{2: span(0, 30), 3: span(40, 50), 4: span(60, 70)}
-	afterHeal := Branch{49, wal.History{{Timeline: 2, LSN: fork}, {Timeline: 48, LSN: 4 * segment}}}
+	// A minority skips to its timeline, which leaves an empty placeholder in the history.
+	minority := Branch{48, wal.History{{Timeline: 2, LSN: fork}, {Timeline: 47, LSN: fork}}}
+	afterHeal := Branch{49, append(minority.History, wal.Fork{Timeline: 48, LSN: 4 * segment})}
 	end := "--at " + minute(30).Add(time.Second).Format(time.RFC3339)
 
 	for name, c := range map[string]struct {
@@ -49,7 +51,7 @@ func TestFindDiscarded(t *testing.T) {
 		"a copy, later files":       {from2(3), forced, copied, []FileBackup{saved(44, 3, fork)}, 45, 0, ""},
 		"twice, the first":          {from2(4), forced + " 4/3", twice, nil, 20, 2, "follows timeline 2"},
 		"twice, the second":         {from2(4), forced + " 4/3", twice, nil, 45, 3, "follows timeline 3"},
-		"the minority has won":      {from2(48), healed, usual, nil, 20, 0, "minority's database"},
+		"the minority has won":      {minority, healed, usual, nil, 20, 0, "minority's database"},
 		"and has failed over":       {afterHeal, healed, usual, nil, 20, 0, "minority's database"},
 		"before the partition":      {afterHeal, healed, usual, []FileBackup{saved(20, 2, fork)}, 20, 0, ""},
 		"after the heal":            {afterHeal, healed, usual, nil, 40, 0, ""},
