@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
@@ -40,7 +39,7 @@ func (d *DataDir) reachLastTimeline(ctx context.Context) error {
 	unreached := above(files, max(control.Timeline, control.MinRecoveryEnd.Timeline))
 	for _, file := range slices.Backward(unreached) {
 		timeline := timelineOf(filepath.Base(file)[:8])
-		if !d.hasSegments(timeline) {
+		if len(segmentsOf(filepath.Dir(file), timeline)) == 0 {
 			continue
 		}
 		history, err := d.History(ctx, timeline)
@@ -54,12 +53,6 @@ func (d *DataDir) reachLastTimeline(ctx context.Context) error {
 	}
 	// A killed replayAndPromote may have left the signal.
 	return d.user.remove(append(unreached, filepath.Join(d.cfg.DataDir, recoverySignal))...)
-}
-
-func (d *DataDir) hasSegments(timeline wal.Timeline) bool {
-	name := fmt.Sprintf("%08X", uint32(timeline)) + strings.Repeat("[0-9A-F]", 16)
-	segments, _ := filepath.Glob(filepath.Join(globQuote(d.cfg.DataDir), "pg_wal", name)) // the pattern is valid
-	return len(segments) > 0
 }
 
 // replayAndPromote replays pg_wal to the end of a timeline, and leaves a cleanly stopped primary.

@@ -93,7 +93,7 @@ func (d *DataDir) partialForks(ctx context.Context, reached wal.Timeline) ([]str
 // partialFork returns the name of a timeline's first segment, if that has zeros before the fork
 // where an ancestor's file has WAL. A file that cannot be read proves nothing.
 func partialFork(dir string, timeline wal.Timeline, history wal.History) string {
-	segments, _ := filepath.Glob(filepath.Join(globQuote(dir), fmt.Sprintf("%08X", uint32(timeline))+strings.Repeat("[0-9A-F]", 16)))
+	segments := segmentsOf(dir, timeline)
 	if len(segments) == 0 || len(history) == 0 {
 		return ""
 	}
@@ -122,4 +122,11 @@ func partialFork(dir string, timeline wal.Timeline, history wal.History) string 
 		}
 	}
 	return ""
+}
+
+// segmentsOf returns the paths of a timeline's WAL segments in dir, in order.
+func segmentsOf(dir string, timeline wal.Timeline) []string {
+	name := fmt.Sprintf("%08X", uint32(timeline)) + strings.Repeat("[0-9A-F]", 16)
+	segments, _ := filepath.Glob(filepath.Join(globQuote(dir), name)) // the pattern is valid
+	return segments
 }
