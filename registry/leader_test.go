@@ -3,9 +3,15 @@ package registry_test
 import (
 	"context"
 	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
@@ -70,4 +76,52 @@ func TestReloadWithALowerRaftMultiplierAsksForARestart(t *testing.T) {
 	if err := s.Client().Agent.Reload(t.Context()); err == nil || !strings.Contains(err.Error(), "restart understudy-consul") {
 		t.Errorf("got %v, want the advice to restart Consul", err)
 	}
+}
+
+// After a cut, TCP may wait as long as the cut has lasted before it sends again. A server must not
+// send its requests to the leader over such a connection.
+func TestAStalledConnectionToTheLeaderIsReplaced(t *testing.T) {
+	t.Parallel()
+	if os.Geteuid() != 0 {
+		t.Log("not root: packets cannot be dropped")
+		return
+	}
+	const first, second = "127.10.1.246", "127.10.1.247"
+	registrytest.Start(t, first)
+	follower := registrytest.Join(t, second, first)
+	c := follower.Client()
+	read := func() error { _, err := c.Store.View(t.Context()); return err }
+	check(t, registry.Retry(t.Context(), read))
+	if stallConnections(t, follower.PID(), netip.MustParseAddr(first)) == 0 {
+		t.Fatal("the follower has no connection to the leader")
+	}
+	// Without our edit, Consul closes the connection when it is 40 s old.
+	check(t, registry.RetryFor(t.Context(), 20*time.Second, read))
+}
+
+// stallConnections drops all packets that reach a process over its open connections to a host, and
+// counts those connections. New ones work.
+func stallConnections(t *testing.T, pid int, to netip.Addr) (count int) {
+	t.Helper()
+	process, err := unix.PidfdOpen(pid, 0)
+	check(t, err)
+	defer unix.Close(process)
+	files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
+	check(t, err)
+	dropAll := &unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
+	for _, file := range files {
+		number, _ := strconv.Atoi(file.Name())
+		fd, err := unix.PidfdGetfd(process, number, 0)
+		if errors.Is(err, unix.EBADF) { // closed meanwhile
+			continue
+		}
+		check(t, err)
+		address, _ := unix.Getpeername(fd)
+		if peer, ok := address.(*unix.SockaddrInet4); ok && peer.Addr == to.As4() {
+			check(t, unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
+			count++
+		}
+		check(t, unix.Close(fd))
+	}
+	return count
 }
