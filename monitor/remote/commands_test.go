@@ -19,6 +19,7 @@ func TestFind(t *testing.T) {
 		"cluster events --follow":                      false,
 		"cluster options set /etc/understudy/node.key": false,
 		"cluster options set etc/x=y":                  false,
+		`cluster options set {"a=":&a[x],"b":[*a,*a]}`: false,
 		"logs --archive /var/lib/understudy/x":         false,
 		"--root /tmp cluster status":                   false,
 		"cluster token create":                         false,
