@@ -54,7 +54,7 @@ func printConfigNotes(w io.Writer, nodes []nodeRow) {
 	for _, n := range nodes {
 		for _, r := range n.Config {
 			if !r.Current && n.State != "offline" {
-				notes = append(notes, fmt.Sprintf("%s on %s: %s", r.Path, r.Node, r.Reason))
+				notes = append(notes, cluster.OneLine(fmt.Sprintf("%s on %s: %s", r.Path, r.Node, r.Reason)))
 			}
 		}
 	}

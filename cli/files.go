@@ -105,6 +105,9 @@ func printFileNotes(w io.Writer, rows []nodeRow) {
 			notes = append(notes, fmt.Sprintf("%s lacks %s", r.Name, lag))
 		}
 		for _, warning := range r.Files.Warnings {
+			if !r.Kind.HasDatabase() { // it must not pass for the active node's advice
+				warning = r.Name + ": " + warning
+			}
 			notes = append(notes, cluster.OneLine(warning))
 		}
 	}

@@ -133,10 +133,10 @@ func printNodes(w io.Writer, rows []nodeRow) {
 	table(w, heading+" LAG TIMELINE VERSION", lines)
 	for _, r := range rows {
 		if r.Warning != "" {
-			fmt.Fprintf(w, "\nElections avoid %s: %s.\n", r.Name, r.Warning)
+			fmt.Fprintf(w, "\nElections avoid %s: %s.\n", r.Name, cluster.OneLine(r.Warning))
 		}
 		if len(r.PendingRestart) > 0 {
-			fmt.Fprintf(w, "\nPending restart on %s, for %s; see 'understudy postgres show'.\n", r.Name, strings.Join(r.PendingRestart, ", "))
+			fmt.Fprintf(w, "\nPending restart on %s, for %s; see 'understudy postgres show'.\n", r.Name, cluster.OneLine(strings.Join(r.PendingRestart, ", ")))
 		}
 	}
 	printAppNotes(w, rows)

@@ -165,3 +165,23 @@ func TestPrintableText(t *testing.T) {
 		t.Errorf("got %q", got)
 	}
 }
+
+// A line of its own could pass for one of 'cluster status', such as "to do" with a harmful command.
+func TestARunnerCannotAddLinesToTheStatus(t *testing.T) {
+	const forged = "x\nto do     promote b by force"
+	r := cluster.Report{State: forged, Version: forged, Warning: forged, Programs: map[string]string{forged: forged},
+		Settings: cluster.SettingsReport{PendingRestart: []string{forged}},
+		Checks:   cluster.AppChecks{{Name: forged, Status: cluster.AppFailing, Output: forged}},
+		Config:   []cluster.ConfigStatus{{Path: forged, Problem: forged}},
+		Files: cluster.FilesReport{Complete: cluster.No, Problem: forged, OldCopy: forged, Unlinked: forged,
+			Lacks: cluster.FilesLag{Changes: 1, Oldest: forged}, Warnings: []string{"confirm the removal"}}}
+	runner := health.Node{Node: cluster.Node{Name: "r", Kind: cluster.Runner}, Online: true, Report: r}
+	row := rowOf(cluster.View{}, runner.Node, r, true)
+	row.setApplication(r, nil, nil)
+	row.Files, row.Config = filesRowOf(runner, cluster.FilesReport{}, true), configRowsOf(row, r.Config, cluster.Report{})
+	var out strings.Builder
+	printStatus(&out, clusterStatus{Nodes: []nodeRow{row}})
+	if text := out.String(); strings.Contains(text, "\nto do") || !strings.Contains(text, "\nFiles: r: confirm the removal") {
+		t.Errorf("the status is:\n%s", text)
+	}
+}

@@ -74,7 +74,7 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	}
 	fmt.Fprintf(out(c), "%s is the active node (%d ms)\n", target, time.Since(began).Milliseconds())
 	if r, err := m.peers.Report(ctx, view.Nodes[target]); err == nil && r.Warning != "" {
-		fmt.Fprintf(out(c), "Warning for %s: %s.\n", target, r.Warning)
+		fmt.Fprintf(out(c), "Warning for %s: %s.\n", target, cluster.OneLine(r.Warning))
 	}
 	if p := view.Options("").Get("preferred_primary"); p != "" && p != target && !view.Paused() {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
