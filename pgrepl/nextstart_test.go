@@ -50,3 +50,25 @@ func TestReportNamesMissingHistoryFile(t *testing.T) {
 		n.wantProblem(t, file+" is missing")
 	}
 }
+
+// A server reads listen_addresses only when it starts. Without the node's address it still streams,
+// but cannot become active.
+func TestReportNamesMissingListenAddress(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	for _, c := range []struct {
+		list, want string
+		onAll      bool
+	}{
+		{list: "localhost, 127.10.2.99", want: "listen_addresses lacks 127.10.2.11"},
+		{list: "::", want: "listen_addresses lacks 127.10.2.11"},
+		{list: `127.0.0.1, "127.10.2.11"`},
+		{list: "0.0.0.0"},
+		{list: "127.10.2.11", onAll: true, want: "the cluster's address"},
+		{list: "*", onAll: true},
+	} {
+		a.ListenOnAll = c.onAll
+		a.sql(t, "alter system set listen_addresses = '"+c.list+"'")
+		a.wantProblem(t, c.want)
+	}
+}

@@ -175,7 +175,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	if rolesErr != nil && !isDown(rolesErr) {
 		r.Problem = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, rolesErr)
 	}
-	if problems := append(s.overrides(), s.socketProblems(ctx)...); len(problems) > 0 {
+	if problems := slices.Concat(s.overrides(), s.socketProblems(ctx), s.listenProblems(ctx)); len(problems) > 0 {
 		r.Problem = problems[0].What + "; " + problems[0].Remedy
 	}
 	r.Problem = cmp.Or(files, r.Problem)

@@ -3,6 +3,7 @@ package pgrepl
 import (
 	"context"
 	"fmt"
+	"net"
 	"os"
 	"os/user"
 	"slices"
@@ -28,6 +29,39 @@ func (s *Settings) socketProblems(ctx context.Context) []Problem {
 	return []Problem{{
 		fmt.Sprintf("unix_socket_permissions is %04o, so the user %s cannot connect to a server that starts with it", mode, daemonUser),
 		`give that user access; see "Restrict PostgreSQL's socket" in docs/guides/postgres.md`}}
+}
+
+// listenProblems returns a problem if the prepared server's next start would leave out the node's
+// address or the cluster's. Such a server still streams. A name that does not resolve may stand for
+// the node's address.
+func (s *Settings) listenProblems(ctx context.Context) []Problem {
+	list, err := s.data.configured(ctx, "listen_addresses")
+	if err != nil {
+		return nil
+	}
+	wildcard := "0.0.0.0"
+	if strings.Contains(s.cfg.Address, ":") {
+		wildcard = "::"
+	}
+	hosts := strings.FieldsFunc(list, func(r rune) bool { return strings.ContainsRune(", \t\"", r) })
+	if slices.Contains(hosts, "*") || slices.Contains(hosts, wildcard) {
+		return nil
+	}
+	const where = " in postgres.parameters, in PostgreSQL's files or with ALTER SYSTEM, wherever it is set"
+	if s.cfg.ListenOnAll {
+		return []Problem{{"listen_addresses has no wildcard, so PostgreSQL's next start will leave out the cluster's address",
+			"make it '*'" + where}}
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	if slices.ContainsFunc(hosts, func(host string) bool {
+		addresses, err := net.DefaultResolver.LookupHost(ctx, host)
+		return err != nil || slices.Contains(addresses, s.cfg.Address)
+	}) {
+		return nil
+	}
+	return []Problem{{"listen_addresses lacks " + s.cfg.Address + ", so this node cannot be active once PostgreSQL has started with it",
+		"add that address" + where}}
 }
 
 // nextValue returns the value with which the prepared server will start, or "" if that is unknown.
