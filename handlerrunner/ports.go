@@ -108,8 +108,8 @@ type Postgres interface {
 	Complete(ctx context.Context) (bool, error)
 	// FinalPosition returns the end of WAL of a server that was shut down cleanly.
 	FinalPosition(ctx context.Context) (wal.Position, error)
-	// PrepareStart repairs what would keep a stopped standby from replaying all its WAL, such as
-	// limits below those of its primary.
+	// PrepareStart repairs what would keep a stopped standby from starting, or from replaying all
+	// its WAL, such as limits below those of its primary.
 	PrepareStart(ctx context.Context) error
 	// Recover runs crash recovery on a stopped server whose WAL ends on its own timeline. That
 	// appends a checkpoint.

@@ -99,14 +99,14 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 			effect = "that rule and all after it have no effect"
 		}
 		problem += "; " + effect + " until you " + certRuleRemedy
-	} else if err = a.writeAllowed(rules); err == nil {
+	} else if err = a.writeRules(true, rules); err == nil {
 		problem, err = a.findError(ctx, from)
 	}
 	if problem != "" {
 		a.rejected = rejection{text, problem, time.Now()}
 	}
 	if err != nil || problem != "" {
-		err = errors.Join(err, a.writeAllowed(former))
+		err = errors.Join(err, a.writeRules(true, former))
 		if a.hbaSnapshot() != written { // no rules are accepted, and the server has older ones
 			a.mustReload.Store(true)
 		}
@@ -150,9 +150,24 @@ func cutAtCertRule(hba string) (before string, lastLine int) {
 	return hba, 0
 }
 
-// writeAllowed writes our files with clients allowed. The caller holds a.mu.
-func (a *Access) writeAllowed(rules operatorRules) error {
-	return errors.Join(a.writeIdent(rules), a.user.refreshFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(true, string(rules.HBA)), 0o640))
+// RestoreRules undoes any change to our pg_hba.conf and pg_ident.conf. Call it before each start:
+// PostgreSQL does not start with an empty or invalid pg_hba.conf, and AllowClients comes only
+// later. A file that has lost its mark denies clients.
+func (a *Access) RestoreRules() (err error) {
+	defer wrap(&err, "restore the authentication rules")
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	rules, err := a.acceptedRules()
+	if err != nil {
+		return err
+	}
+	open, _ := a.clientsAllowed()
+	return a.writeRules(open, rules)
+}
+
+// writeRules writes our files, unless they are up to date. The caller holds a.mu.
+func (a *Access) writeRules(open bool, rules operatorRules) error {
+	return errors.Join(a.writeIdent(rules), a.user.refreshFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(open, string(rules.HBA)), 0o640))
 }
 
 // findError returns the first error in our files, with its place in the operator's.

@@ -225,7 +225,7 @@ func (c *Client) Complete(ctx context.Context) (bool, error) {
 	return call[bool](ctx, c, "complete", none{}, quiet)
 }
 
-// PrepareStart repairs what would keep a stopped standby from replaying all its WAL.
+// PrepareStart repairs what would keep a stopped standby from starting, or replaying all its WAL.
 func (c *Client) PrepareStart(ctx context.Context) error {
 	return run(ctx, c, "prepare-start", none{}, quiet)
 }

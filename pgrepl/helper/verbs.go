@@ -77,6 +77,11 @@ func (s *Server) clone(ctx context.Context, from pgrepl.Upstream, progress func(
 	return s.Postgres.Copier.Clone(ctx, from, progress)
 }
 
+// prepareStart repairs what would keep the server from starting, or from replaying all its WAL.
+func (s *Server) prepareStart(ctx context.Context) error {
+	return errors.Join(s.Postgres.Access.RestoreRules(), s.Postgres.Replication.PrepareStart(ctx))
+}
+
 // verbs lists everything that a caller can request.
 func (s *Server) verbs() map[string]verb {
 	pg := s.Postgres
@@ -106,7 +111,7 @@ func (s *Server) verbs() map[string]verb {
 		"complete":      returning(func(context.Context) (bool, error) { return pg.Data.Complete(), nil }),
 		"probe":         returning(func(context.Context) (int64, error) { return pg.Data.Probe() }),
 		"control-data":  returning(pg.Data.ControlData),
-		"prepare-start": plain(pg.Replication.PrepareStart),
+		"prepare-start": plain(s.prepareStart),
 		"recover":       of(pg.Setup.Recover),
 		"check-shared":  of(pg.Settings.CheckShared),
 		"apply-shared": with(func(ctx context.Context, settings cluster.Options, _ func(string)) (any, error) {
