@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // A new backup of the files builds on the damaged data, so it must not end the alarm.
@@ -44,5 +45,23 @@ func TestDamagedFilesAreReportedUntilVerifyPasses(t *testing.T) {
 	must(t, n.repo.verifyFiles(ctx, n.reg))
 	if report().FilesFailedVerify {
 		t.Error("the damage is still reported")
+	}
+}
+
+// pgBackRest lists a backup from backup.info, but verifies only those whose manifest it finds.
+func TestVerifyFindsALostBackup(t *testing.T) {
+	t.Parallel()
+	r, ctx := newRepository(t, pgtest.Dir(t), "127.71.5.34"), t.Context()
+	r.saveDatabase(t)
+	must(t, r.Database.Verify(ctx))
+	id := r.mustList(t).Database.Backups[0].ID
+	dir := filepath.Join(r.Database.Path, "backup/understudy", id)
+	for _, lost := range [][]string{{"backup.manifest", "backup.manifest.copy"}, {"."}} {
+		for _, name := range lost {
+			must(t, os.RemoveAll(filepath.Join(dir, name)))
+		}
+		if err := r.Database.Verify(ctx); !strings.Contains(errorText(err), id) {
+			t.Errorf("without %q, verify ends with %v", lost, err)
+		}
 	}
 }

@@ -248,7 +248,29 @@ func (r *Repository) Verify(ctx context.Context) error {
 	if err == nil && (len(damaged) > 0 || strings.Contains(out, "status: error")) {
 		err = fmt.Errorf("the backups of the database are damaged: %s", cmp.Or(strings.Join(damaged, "; "), cluster.OneLine(out)))
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return r.checkManifests(ctx)
+}
+
+// checkManifests fails if a listed backup has lost its manifest or its directory. pgBackRest's
+// verify takes such a backup for an expired one.
+func (r *Repository) checkManifests(ctx context.Context) error {
+	info, err := r.Info(ctx)
+	if err != nil {
+		return err
+	}
+	for _, b := range info.Backups {
+		out, err := r.run(ctx, command.Op{Label: "list backup " + b.ID, Argv: []string{"repo-ls", backupDir + "/" + b.ID}})
+		if err != nil {
+			return err
+		}
+		if !slices.Contains(strings.Fields(out), "backup.manifest") {
+			return fmt.Errorf("the repository has lost backup %s or its manifest; run 'understudy backup create'", b.ID)
+		}
+	}
+	return nil
 }
 
 var damagedFile = regexp.MustCompile(`(invalid checksum|invalid size|invalid result|file missing) .*`)
