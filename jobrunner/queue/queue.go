@@ -68,6 +68,9 @@ type Work func(Delivery) jobs.Step
 func Open(ctx context.Context, conf *pgxpool.Config, declared config.Jobs, work Work, log *slog.Logger) (*Queue, error) {
 	conf.MaxConns = maxSessions
 	conf.BeforeConnect = func(context.Context, *pgx.ConnConfig) error { return ctx.Err() }
+	// The pool closes a moment after ctx ends. River must not use that moment to put a running job
+	// behind the waiting ones.
+	conf.PrepareConn = func(context.Context, *pgx.Conn) (bool, error) { return true, ctx.Err() }
 	pool, err := pgxpool.NewWithConfig(ctx, conf)
 	if err != nil {
 		return nil, err
