@@ -1,5 +1,6 @@
 // Package backup saves the database, the folders and the configuration in one repository, and
 // reads them back. pgBackRest and restic do the storing, and cluster/backups makes the decisions.
+// This file opens, creates and verifies the repository.
 //
 //	runner.go    the daemon: takes the tasks that are due on this node
 //	archiver.go  copies the active node's WAL to the repository
