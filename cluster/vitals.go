@@ -26,6 +26,8 @@ type Vitals struct {
 	UnitsRefused bool `json:"units_refused,omitempty"`
 	// Disabled has the units of the daemons that would not start at the next boot.
 	Disabled []string `json:"disabled,omitempty"`
+	// StrayServers has the addresses of Consul's servers that belong to no manager or witness.
+	StrayServers []string `json:"stray_servers,omitempty"`
 
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`

@@ -33,6 +33,7 @@ type vitals struct {
 
 	closedPorts  atomic.Pointer[[]string] // set by watchPorts
 	disabled     atomic.Pointer[[]string] // set by watchBoot
+	strayServers atomic.Pointer[[]string] // set by watchServers
 	unitsRefused atomic.Bool              // set by watchPolkit
 }
 
@@ -54,6 +55,9 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	}
 	if disabled := v.disabled.Load(); disabled != nil {
 		v.last.Disabled = *disabled
+	}
+	if strays := v.strayServers.Load(); strays != nil {
+		v.last.StrayServers = *strays
 	}
 	if certs, err := v.host.Certs.Info(); err == nil {
 		v.last.CertExpires, v.last.CAExpires = certs.Own.NotAfter, certs.CAs[0].NotAfter

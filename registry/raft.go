@@ -303,19 +303,27 @@ func (c *Raft) Leave(ctx context.Context, address string, removed func() error) 
 // leavePoll is well below leave_drain_time, the least that a server runs after it has left gossip.
 const leavePoll = 50 * time.Millisecond
 
-// lists reports whether the local server's copy of the Raft configuration has a server at this IP
-// address. It needs neither a leader nor a token.
+// lists reports whether Addresses has this one.
 func (c *Raft) lists(ctx context.Context, address string) (bool, error) {
+	addresses, err := c.Addresses(ctx)
+	return slices.Contains(addresses, address), err
+}
+
+// Addresses returns the IP addresses in the local server's copy of the Raft configuration. It needs
+// neither a leader nor a token.
+func (c *Raft) Addresses(ctx context.Context) (addresses []string, err error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	peers, err := c.api.Status().PeersWithQueryOptions(reading(ctx))
 	if err != nil {
-		return false, failed("read the Raft peers", err)
+		return nil, failed("read the Raft peers", err)
 	}
-	return slices.ContainsFunc(peers, func(peer string) bool {
-		at, err := netip.ParseAddrPort(peer)
-		return err == nil && at.Addr().String() == address
-	}), nil
+	for _, peer := range peers {
+		if at, err := netip.ParseAddrPort(peer); err == nil {
+			addresses = append(addresses, at.Addr().String())
+		}
+	}
+	return addresses, nil
 }
 
 // RemovePeer removes a node's server from Raft, gossip and the catalog. Its agent must be stopped,

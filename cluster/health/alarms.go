@@ -50,7 +50,7 @@ func (s Snapshot) CanJudge(a Alarm) bool {
 		return true
 	case slices.Contains(fromChecks, a.Kind) && n.lacksResults():
 		return false
-	case slices.Contains(fromVitals, a.Kind):
+	case slices.Contains(fromVitals, a.Kind), a.Kind == Daemon && a.Node == "":
 		return !n.Report.Vitals.At.IsZero()
 	case a.Kind == JobFailed: // the queue opens a moment after a failover
 		return len(n.Report.Vitals.Jobs.Jobs) > 0 || !n.Report.Vitals.At.IsZero() && n.Report.Vitals.Jobs.Declared == ""
@@ -154,6 +154,7 @@ func (j *judge) cluster() {
 		j.protection()
 		j.address()
 		j.backups()
+		j.servers()
 	}
 	if r := j.View.Restore(); r != nil {
 		j.add(Restoring, "", Critical, "If no command is running, continue with 'understudy restore --yes' on "+r.Node+".", "%s", r)

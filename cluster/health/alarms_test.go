@@ -140,6 +140,7 @@ var alarmCases = []struct {
 	{"warning jobs b", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Declared = "only on a" }},
 	{"warning channel", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" }},
 	{"warning paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false }},
+	{"warning daemon", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StrayServers = []string{"10.0.0.3"} }},
 	{"warning maintenance", func(s *Snapshot, a, b *Node) {
 		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
 		s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}
@@ -195,5 +196,13 @@ func TestReplicationAlarmOmitsAnOldReason(t *testing.T) {
 	got := Alarms(s)
 	if !slices.ContainsFunc(got, func(a Alarm) bool { return strings.HasSuffix(a.Text, "standby: its PostgreSQL receives no WAL") }) {
 		t.Errorf("got %v", got)
+	}
+}
+
+func TestAStrayServerIsNotClearedWithoutTheMonitor(t *testing.T) {
+	s := healthy()
+	s.Nodes[0].Report.Vitals = cluster.Vitals{}
+	if s.CanJudge(Alarm{Kind: Daemon}) {
+		t.Error("the alarm clears while the active node's monitor is down")
 	}
 }

@@ -1,0 +1,41 @@
+package monitor
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
+)
+
+// strayAfter is how long a server may outlast its membership. A removal waits 30 s for a node that
+// does not answer.
+const strayAfter = 45 * time.Second
+
+// watchServers finds Consul's servers that belong to no member, until ctx ends. An interrupted
+// removal leaves one. It counts toward the quorum, which only the next failover would show.
+func (v *vitals) watchServers(ctx context.Context, view func() cluster.View, list func(context.Context) ([]string, error)) {
+	var since map[string]time.Time
+	for wait.Sleep(ctx, measureEvery) == nil {
+		addresses, err := list(ctx)
+		if err != nil {
+			continue // another alarm reports a silent agent
+		}
+		var strays []string
+		before, members := since, view()
+		since = map[string]time.Time{}
+		for _, address := range addresses {
+			if slices.ContainsFunc(members.Voters(), func(name string) bool { return members.Nodes[name].Address == address }) {
+				continue
+			}
+			if since[address] = before[address]; since[address].IsZero() {
+				since[address] = time.Now()
+			}
+			if time.Since(since[address]) >= strayAfter {
+				strays = append(strays, address)
+			}
+		}
+		v.strayServers.Store(&strays)
+	}
+}

@@ -1,0 +1,38 @@
+package monitor
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
+)
+
+func TestAServerWithoutAMemberIsReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		view := cluster.View{Nodes: map[string]cluster.Node{
+			"a": {Name: "a", Address: "10.0.0.1", Kind: cluster.Manager},
+			"w": {Name: "w", Address: "10.0.0.2", Kind: cluster.Witness},
+			"r": {Name: "r", Address: "10.0.0.3", Kind: cluster.Runner}, // it has the removed node's address
+		}}
+		var v vitals
+		removedAt := time.Now().Add(61 * time.Second)
+		go v.watchServers(t.Context(), func() cluster.View { return view }, func(context.Context) ([]string, error) {
+			if time.Now().After(removedAt) {
+				return []string{"10.0.0.1", "10.0.0.2"}, nil
+			}
+			return []string{"10.0.0.1", "10.0.0.2", "10.0.0.3"}, nil
+		})
+		for _, step := range []struct {
+			after time.Duration
+			want  []string
+		}{{37 * time.Second, nil}, {20 * time.Second, []string{"10.0.0.3"}}, {8 * time.Second, nil}} {
+			time.Sleep(step.after)
+			if got := *v.strayServers.Load(); !slices.Equal(got, step.want) {
+				t.Errorf("after another %s: got %q, want %q", step.after, got, step.want)
+			}
+		}
+	})
+}
