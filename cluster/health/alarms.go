@@ -163,6 +163,7 @@ func (j *judge) cluster() {
 	if j.View.Paused() {
 		j.add(Paused, "", Warning, "End it with 'understudy cluster resume'.", "the cluster is paused: automatic failover is off")
 	}
+	j.noFailover()
 	if m := j.View.Maintenance(); m != nil {
 		j.add(Maintenance, "", Warning, "End it with 'understudy cluster maintenance off'.", "%s", m)
 	}

@@ -141,6 +141,15 @@ var alarmCases = []struct {
 	{"warning channel", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" }},
 	{"warning paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false }},
 	{"warning daemon", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StrayServers = []string{"10.0.0.3"} }},
+	{"warning paused", func(s *Snapshot, _, b *Node) {
+		b.Options = cluster.Options{"no_failover": "true"}
+		s.View.Nodes["b"] = b.Node
+	}},
+	{"", func(s *Snapshot, a, _ *Node) {
+		a.Options = cluster.Options{"no_failover": "true"}
+		s.View.Nodes["a"] = a.Node
+	}},
+	{"critical paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Options = cluster.Options{"no_failover": "true"} }},
 	{"warning maintenance", func(s *Snapshot, a, b *Node) {
 		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
 		s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}

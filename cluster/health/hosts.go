@@ -155,3 +155,18 @@ func (j *judge) servers() {
 			"Consul still counts the vote of a removed node at %s, so the next failover may fail", strings.Join(strays, ", ")).addCauses(strays...)
 	}
 }
+
+// noFailover reports that the option no_failover leaves no successor. If it covers the elected node
+// too, a restart of its PostgreSQL ends the service.
+func (j *judge) noFailover() {
+	const remedy = "Run 'understudy cluster nodes update NAME --options no_failover=false' for a manager that may become active."
+	managers := j.View.Managers()
+	allowed := slices.DeleteFunc(slices.Clone(managers), func(name string) bool { return j.View.Options(name).Bool("no_failover") })
+	switch {
+	case len(allowed) == len(managers):
+	case len(allowed) == 0:
+		j.add(Paused, "", Critical, remedy, "every manager has no_failover set, so no node is active after the next restart of PostgreSQL")
+	case slices.Equal(allowed, []string{j.active}):
+		j.add(Paused, "", Warning, remedy, "every standby has no_failover set, so none can take over from %s", j.active)
+	}
+}
