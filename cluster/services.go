@@ -26,6 +26,12 @@ type ServicesReport struct {
 	CheckTimes map[string]time.Duration `json:"check_times_ns,omitempty"`
 }
 
+// The values that Programs has instead of a checksum.
+const (
+	ProgramMissing = "missing" // the unit or its program does not exist, or the sandbox hides it
+	ProgramMasked  = "masked"
+)
+
 // AppStatus is the status of an application check.
 type AppStatus string
 

@@ -59,6 +59,8 @@ type Definition struct {
 	Command []string `json:"command"`       // of its main process; empty unless it is a service
 	Dir     string   `json:"dir,omitempty"` // its working directory; may be empty
 
+	Masked bool `json:"masked,omitempty"` // systemd refuses to start it
+
 	After []string `json:"after,omitempty"` // the units that it starts after, and stops before
 	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it
 	Wants []string `json:"wants,omitempty"` // the units that its start starts too

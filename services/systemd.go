@@ -363,7 +363,7 @@ func (s *Systemd) Definition(ctx context.Context, unit string) (Definition, erro
 // definitionOf converts a unit's properties to a Definition. Each entry of ExecStart begins with
 // the program's path and its arguments, including argv[0].
 func definitionOf(properties map[string]any) Definition {
-	d := Definition{Enabled: properties["UnitFileState"] == "enabled"}
+	d := Definition{Enabled: properties["UnitFileState"] == "enabled", Masked: properties["LoadState"] == "masked"}
 	// The state of a SysV script's unit is always "generated".
 	if source, _ := properties["SourcePath"].(string); path.Dir(source) == "/etc/init.d" {
 		wantedBy, _ := properties["WantedBy"].([]string)

@@ -110,6 +110,14 @@ func TestDefinitionOf(t *testing.T) {
 	}
 }
 
+func TestAMaskedUnit(t *testing.T) {
+	for state, want := range map[string]bool{"masked": true, "loaded": false} {
+		if got := definitionOf(map[string]any{"LoadState": state}).Masked; got != want {
+			t.Errorf("%s: got %v", state, got)
+		}
+	}
+}
+
 func TestASysVScriptCanBeEnabled(t *testing.T) {
 	for _, c := range []struct {
 		source, wantedBy string

@@ -106,6 +106,7 @@ func Alarms(s Snapshot) []Alarm {
 		j.application(n)
 		j.config(n)
 		j.units(n)
+		j.leaderUnits(n)
 		j.unreadFolders(n)
 		j.ignores(n)
 		j.files(n)

@@ -150,6 +150,14 @@ var alarmCases = []struct {
 		s.View.Nodes["a"] = a.Node
 	}},
 	{"critical paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Options = cluster.Options{"no_failover": "true"} }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Programs = map[string]string{"bill.timer": "masked"} }},
+	{"warning config b", func(_ *Snapshot, a, b *Node) {
+		a.Report.Programs, b.Report.Programs = map[string]string{"worker": "6f1e"}, map[string]string{"worker": "missing"}
+	}},
+	{"", func(_ *Snapshot, a, b *Node) { // an upgrade, and a program in a home directory
+		a.Report.Programs = map[string]string{"worker": "6f1e", "bot": "missing"}
+		b.Report.Programs = map[string]string{"worker": "98ea", "bot": "missing"}
+	}},
 	{"warning maintenance", func(s *Snapshot, a, b *Node) {
 		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
 		s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}

@@ -1,6 +1,7 @@
 package health
 
 import (
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -168,5 +169,24 @@ func (j *judge) noFailover() {
 		j.add(Paused, "", Critical, remedy, "every manager has no_failover set, so no node is active after the next restart of PostgreSQL")
 	case slices.Equal(allowed, []string{j.active}):
 		j.add(Paused, "", Warning, remedy, "every standby has no_failover set, so none can take over from %s", j.active)
+	}
+}
+
+// leaderUnits reports the leader units that a standby could not start. A program that is missing on
+// the active node too is only hidden from check-runner.
+func (j *judge) leaderUnits(n Node) {
+	there := j.Node(j.active).Report.Programs
+	if n.Kind != cluster.Manager || n.Name == j.active {
+		return
+	}
+	for _, unit := range j.View.Maintenance().Outside(limitList(slices.Sorted(maps.Keys(n.Report.Programs)))) {
+		switch program := n.Report.Programs[unit]; {
+		case program == cluster.ProgramMasked:
+			j.add(Config, n.Name, Warning, "Run 'systemctl unmask' there for that unit. understudy keeps it stopped on a standby.",
+				"the leader unit %s is masked on %s, so it would not start after a failover", unit, n.Name).addCauses(unit)
+		case program == cluster.ProgramMissing && there[unit] != "" && there[unit] != program:
+			j.add(Config, n.Name, Warning, "Install it there as on "+j.active+", and run 'systemctl daemon-reload'.",
+				"%s lacks the leader unit %s or its program, so it would not start after a failover", n.Name, unit).addCauses(unit)
+		}
 	}
 }

@@ -63,12 +63,15 @@ func (a application) Try(ctx context.Context, c config.Check) (ok bool, output s
 
 func (a application) Program(ctx context.Context, unit string) (sum string, err error) {
 	d, err := a.units.Definition(ctx, unit)
+	if d.Masked {
+		return cluster.ProgramMasked, nil
+	}
 	if err == nil {
 		sum, err = a.programs.Checksum(d.Command)
 	}
 	// This daemon's sandbox hides some folders, but it hides them on every node.
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, services.ErrUnknownUnit) {
-		return "missing", nil
+		return cluster.ProgramMissing, nil
 	}
 	return sum, err
 }
