@@ -42,6 +42,10 @@ func (d Dir) KeyFile() string { return filepath.Join(string(d), "node.key") }
 // GossipFile returns the path of Consul's gossip key.
 func (d Dir) GossipFile() string { return filepath.Join(string(d), "gossip.key") }
 
+// RenewingFile returns the path of a file that exists from before a new certificate is installed
+// until Consul and PostgreSQL use it.
+func (d Dir) RenewingFile() string { return filepath.Join(string(d), "renewing") }
+
 const (
 	public  = 0o644
 	shared  = 0o640

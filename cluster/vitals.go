@@ -20,6 +20,11 @@ type Vitals struct {
 	// Folders are those that understudy.yaml lists now, as in FilesReport.
 	Folders map[string][]string `json:"folders,omitempty"`
 
+	// UnreadableKey names a file in cluster-ssl without which a daemon could not start again.
+	UnreadableKey string `json:"unreadable_key,omitempty"`
+	// RenewalStuck is true if Consul or PostgreSQL has failed for long to take a new certificate.
+	RenewalStuck bool `json:"renewal_stuck,omitempty"`
+
 	// ClosedPorts has the ports of other voters that accept no new connection, as host:port.
 	ClosedPorts []string `json:"closed_ports,omitempty"`
 	// UnitsRefused is true if systemd or polkit does not let the daemons control units.

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
@@ -60,18 +59,15 @@ func (r Renewal) install(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := statefile.WriteText(r.marker(), nil, 0o644); err != nil {
+	if err := statefile.WriteText(r.Host.Certs.RenewingFile(), nil, 0o644); err != nil {
 		return err
 	}
 	return d.Install(ca, cert)
 }
 
-// marker returns a file that exists from before a new certificate is installed until it is in use.
-func (r Renewal) marker() string { return filepath.Join(string(r.Host.Certs), "renewing") }
-
 // IsUnfinished reports whether a program may have missed the last renewal. Call Use then.
 func (r Renewal) IsUnfinished() bool {
-	_, err := os.Stat(r.marker())
+	_, err := os.Stat(r.Host.Certs.RenewingFile())
 	return err == nil
 }
 
@@ -84,7 +80,7 @@ func (r Renewal) Use(ctx context.Context) error {
 	if err := errors.Join(failed...); err != nil {
 		return fmt.Errorf("the new certificates of %s are installed but not in use everywhere: %w; repeat the command", r.Host.Record.Node.Name, err)
 	}
-	return remove(r.marker())
+	return remove(r.Host.Certs.RenewingFile())
 }
 
 // SignedByManagers returns a Renewal.Sign that asks the managers in turn until one signs.

@@ -47,6 +47,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
 		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
+	v.last.UnreadableKey, v.last.RenewalStuck = v.unreadableKey(), v.isRenewalStuck()
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}

@@ -158,6 +158,8 @@ var alarmCases = []struct {
 		a.Report.Programs = map[string]string{"worker": "6f1e", "bot": "missing"}
 		b.Report.Programs = map[string]string{"worker": "98ea", "bot": "missing"}
 	}},
+	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.UnreadableKey = "node.key" }},
+	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.RenewalStuck = true }},
 	{"warning maintenance", func(s *Snapshot, a, b *Node) {
 		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}
 		s.View.Info.Maintenance, a.Report.Checks = &cluster.Maintenance{}, cluster.AppChecks{{Status: cluster.AppFailing}}

@@ -64,6 +64,14 @@ func (j *judge) host(n Node) {
 	}
 	j.disks(n)
 	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
+	if v.UnreadableKey != "" {
+		j.add(Certificate, n.Name, Warning, `See "Repair the permissions of the keys" in docs/guides/certificates.md.`,
+			"Consul or handler-runner cannot read cluster-ssl/%s on %s, and could not start again", v.UnreadableKey, n.Name).addCauses("unreadable")
+	}
+	if v.RenewalStuck {
+		j.add(Certificate, n.Name, Warning, "'journalctl -u understudy-handler-runner' there says why. It tries again every 10 s.",
+			"Consul or PostgreSQL on %s has not taken the renewed certificate, and the former one will expire", n.Name).addCauses("renewal")
+	}
 	if n.Kind == cluster.Manager {
 		j.expiry("", "the cluster's CA", v.CAExpires, "Run 'understudy certs rotate --ca'.")
 	}

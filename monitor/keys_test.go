@@ -1,0 +1,47 @@
+package monitor
+
+import (
+	"errors"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/node/config"
+)
+
+func TestAKeyThatConsulCannotReadIsReported(t *testing.T) {
+	h := &node.Host{Layout: config.Paths(t.TempDir())}
+	h.Certs = certs.Dir(h.Layout.SSL)
+	v, d := vitals{host: h}, h.Certs
+	expect := func(want string, err error) {
+		t.Helper()
+		if got := v.unreadableKey(); err != nil || got != want {
+			t.Fatalf("got %q, want %q: %v", got, want, err)
+		}
+	}
+	expect("ca.crt", nil)
+	err := d.NewCA("test")
+	csr, requested := d.Request("a", "10.0.0.1")
+	cert, signed := d.Sign(csr, "a", "10.0.0.1", "manager")
+	ca, read := d.CA()
+	expect("handler-runner.token", errors.Join(err, requested, signed, read, d.Install(ca, cert)))
+	_, err = h.MakeSecrets()
+	expect("", err)
+	expect("node.key", os.Chmod(d.KeyFile(), 0o600))
+}
+
+func TestAStuckRenewalIsReported(t *testing.T) {
+	v := vitals{host: &node.Host{Certs: certs.Dir(t.TempDir())}}
+	marker, long := v.host.Certs.RenewingFile(), time.Now().Add(-time.Hour)
+	if v.isRenewalStuck() {
+		t.Error("no renewal has begun")
+	}
+	if err := os.WriteFile(marker, nil, 0o644); err != nil || v.isRenewalStuck() {
+		t.Errorf("a renewal that has just begun is stuck: %v", err)
+	}
+	if err := os.Chtimes(marker, long, long); err != nil || !v.isRenewalStuck() {
+		t.Errorf("a renewal that began an hour ago is not stuck: %v", err)
+	}
+}
