@@ -46,7 +46,7 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 		return fmt.Errorf("remove %s: %w", name, ErrLast)
 	}
 	saveFiles := func(ctx context.Context) error { return r.saveFiles(ctx, n) }
-	revoke := step{"revoke its tokens", func(ctx context.Context) error { return r.Registry.ACL.Revoke(ctx, name) }}
+	revoke := step{"revoke its tokens", func(ctx context.Context) error { return unfinished(r.Registry.ACL.Revoke(ctx, name)) }}
 	expel := step{"remove it from Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
 	checkQuorum := func(ctx context.Context) error { return r.checkQuorum(ctx, view, name) }
 	steps := []step{
@@ -79,6 +79,17 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 		return fmt.Errorf("remove %s: %w", name, err)
 	}
 	return nil
+}
+
+var errUnfinished = errors.New("the node is no longer listed, but Consul may still count its vote, " +
+	"and the next failover may then fail; repeat the command")
+
+// unfinished adds errUnfinished to the error of a step after the tombstone.
+func unfinished(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%w; %w", err, errUnfinished)
 }
 
 // checkQuorum counts the voters whose Consul agent is alive. It also asks their APIs, because
@@ -256,7 +267,7 @@ func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
 func (r Removal) expel(ctx context.Context, name string) error {
 	if name != r.By {
 		if err := r.Registry.Raft.RemovePeer(ctx, name); err != nil {
-			return err
+			return unfinished(err)
 		}
 	}
 	if runs, err := r.agentKeepsRunning(ctx, name); !runs || r.Untrusted {

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 func TestRemovalHandsOverAgain(t *testing.T) {
@@ -169,5 +170,20 @@ func TestRemovalSkipsTheFilesOfSilentNode(t *testing.T) {
 	must(t, runAll(t.Context(), steps, func(_ string, _ bool, err error) { shown = err }))
 	if !errors.Is(shown, ErrSkipped) {
 		t.Errorf("the step ended with %v, want ErrSkipped", shown)
+	}
+}
+
+// The node is no longer listed, so the operator would take the removal for complete.
+func TestAnInterruptedRemovalAsksForARepeat(t *testing.T) {
+	reg, err := registry.Open(registry.Config{Address: "127.0.0.1:1"})
+	must(t, err)
+	defer reg.Close()
+	ctx, interrupt := context.WithCancel(t.Context())
+	interrupt()
+	r := Removal{Registry: reg}
+	for _, err := range []error{r.Remove(ctx, cluster.View{}, "n2", func(string, bool, error) {}), r.expel(ctx, "n2")} {
+		if !errors.Is(err, errUnfinished) {
+			t.Errorf("got %v", err)
+		}
 	}
 }
