@@ -98,6 +98,10 @@ func (v *vitals) readConfig() (folders map[string][]string, problem string) {
 	for _, f := range conf.Files {
 		folders[string(v.host.Layout.FilePath(f.Path))] = f.Ignore
 	}
+	// The other nodes keep dialing the ports of the record.
+	if own := v.host.Record.Node.Ports; own.API != 0 && own.API != conf.APIPort() || own.Postgres != 0 && own.Postgres != conf.Postgres.Port {
+		return folders, "has another api.listen or postgres.port than the node has joined with"
+	}
 	return folders, missingFile(node.Host{Config: conf, Layout: v.host.Layout, Record: v.host.Record})
 }
 

@@ -151,3 +151,18 @@ func TestAHungDiskDoesNotStopTheMonitor(t *testing.T) {
 		t.Error("the monitor hangs with the disk")
 	}
 }
+
+// The other nodes would lose this one at its next boot.
+func TestAChangedPortIsReported(t *testing.T) {
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	v.host.Record.Node.Ports = cluster.Ports{API: 8009, Postgres: 5432}
+	file := v.host.Layout.Config
+	for text, want := range map[string]bool{"status: {listen: ':9008'}": false, "api: {listen: ':9009'}": true, "postgres: {port: 5433}": true} {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
+			t.Fatal(err)
+		}
+		if _, got := v.readConfig(); strings.HasPrefix(got, "has another") != want {
+			t.Errorf("%s: got %q", text, got)
+		}
+	}
+}

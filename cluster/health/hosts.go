@@ -60,7 +60,7 @@ func (j *judge) host(n Node) {
 	}
 	if v.ConfigProblem != "" {
 		j.add(Config, n.Name, Warning, "Repair it before that host or a daemon restarts. 'understudy doctor' there names an invalid line or a missing drop-in.",
-			"understudy.yaml on %s %s, so the daemons could not start again", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
+			"understudy.yaml on %s %s, so the daemons would not work after a restart", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
 	}
 	j.disks(n)
 	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
