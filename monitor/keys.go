@@ -28,8 +28,8 @@ func (v *vitals) unreadableKey() string {
 	return ""
 }
 
-// isRenewalStuck reports whether Consul or PostgreSQL keeps the former certificate. That one expires
-// long before the one in the node's file.
+// isRenewalStuck reports whether Consul or PostgreSQL keeps the former certificate. That one
+// expires long before the one in the node's file.
 func (v *vitals) isRenewalStuck() bool {
 	info, err := os.Stat(v.host.Certs.RenewingFile())
 	return err == nil && time.Since(info.ModTime()) > renewalTimeout
