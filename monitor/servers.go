@@ -19,11 +19,12 @@ func (v *vitals) watchServers(ctx context.Context, view func() cluster.View, lis
 	var since map[string]time.Time
 	for wait.Sleep(ctx, measureEvery) == nil {
 		addresses, err := list(ctx)
-		if err != nil {
-			continue // another alarm reports a silent agent
+		members := view()
+		if err != nil || len(members.Nodes) == 0 {
+			continue // another alarm reports that Consul cannot be read
 		}
 		var strays []string
-		before, members := since, view()
+		before := since
 		since = map[string]time.Time{}
 		for _, address := range addresses {
 			if slices.ContainsFunc(members.Voters(), func(name string) bool { return members.Nodes[name].Address == address }) {

@@ -36,3 +36,16 @@ func TestAServerWithoutAMemberIsReported(t *testing.T) {
 		}
 	})
 }
+
+// A monitor that starts while Consul has no leader knows the servers, but no members yet.
+func TestNoServerIsAStrayWithoutAView(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var v vitals
+		go v.watchServers(t.Context(), func() cluster.View { return cluster.View{} },
+			func(context.Context) ([]string, error) { return []string{"10.0.0.1"}, nil })
+		time.Sleep(2 * strayAfter)
+		if got := v.strayServers.Load(); got != nil && len(*got) > 0 {
+			t.Errorf("got %q", *got)
+		}
+	})
+}
