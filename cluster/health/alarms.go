@@ -162,7 +162,7 @@ func (j *judge) cluster() {
 		return
 	}
 	if j.View.Paused() {
-		j.add(Paused, "", Warning, "End it with 'understudy cluster resume'.", "the cluster is paused: automatic failover is off")
+		j.add(Paused, "", Warning, "End it with 'understudy cluster resume'.", "the cluster is paused: automatic failover is off").addCauses("pause")
 	}
 	j.noFailover()
 	if m := j.View.Maintenance(); m != nil {

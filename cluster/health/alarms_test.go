@@ -154,6 +154,7 @@ var alarmCases = []struct {
 	{"warning config b", func(_ *Snapshot, a, b *Node) {
 		a.Report.Programs, b.Report.Programs = map[string]string{"worker": "6f1e"}, map[string]string{"worker": "missing"}
 	}},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Programs = map[string]string{"bill.timer": "missing"} }},
 	{"", func(_ *Snapshot, a, b *Node) { // an upgrade, and a program in a home directory
 		a.Report.Programs = map[string]string{"worker": "6f1e", "bot": "missing"}
 		b.Report.Programs = map[string]string{"worker": "98ea", "bot": "missing"}
@@ -223,5 +224,18 @@ func TestAStrayServerIsNotClearedWithoutTheMonitor(t *testing.T) {
 	s.Nodes[0].Report.Vitals = cluster.Vitals{}
 	if s.CanJudge(Alarm{Kind: Daemon}) {
 		t.Error("the alarm clears while the active node's monitor is down")
+	}
+}
+
+// no_failover can be set for good. Its alarm must not hide a pause that somebody has forgotten.
+func TestAPauseIsNewsDespiteNoFailover(t *testing.T) {
+	s := healthy()
+	b := s.View.Nodes["b"]
+	b.Options = cluster.Options{"no_failover": "true"}
+	s.View.Nodes["b"] = b
+	before := Alarms(s)[0]
+	s.View.Info.Paused = &cluster.Pause{}
+	if now := Alarms(s)[0]; !now.IsWorseThan(before) {
+		t.Errorf("%q is not sent after %q", now.Text, before.Text)
 	}
 }

@@ -174,25 +174,28 @@ func (j *judge) noFailover() {
 	switch {
 	case len(allowed) == len(managers):
 	case len(allowed) == 0:
-		j.add(Paused, "", Critical, remedy, "every manager has no_failover set, so no node is active after the next restart of PostgreSQL")
+		j.add(Paused, "", Critical, remedy, "every manager has no_failover set, so no node is active after the next restart of PostgreSQL").
+			addCauses("no_failover")
 	case slices.Equal(allowed, []string{j.active}):
-		j.add(Paused, "", Warning, remedy, "every standby has no_failover set, so none can take over from %s", j.active)
+		j.add(Paused, "", Warning, remedy, "every standby has no_failover set, so none can take over from %s", j.active).addCauses("no_failover")
 	}
 }
 
 // leaderUnits reports the leader units that a standby could not start. A program that is missing on
-// the active node too is only hidden from check-runner.
+// the active node too is only hidden from check-runner. Only a service has a program, so any other
+// unit needs no checksum there.
 func (j *judge) leaderUnits(n Node) {
 	there := j.Node(j.active).Report.Programs
 	if n.Kind != cluster.Manager || n.Name == j.active {
 		return
 	}
 	for _, unit := range j.View.Maintenance().Outside(limitList(slices.Sorted(maps.Keys(n.Report.Programs)))) {
+		canCompare := there[unit] != "" || j.active != "" && !strings.HasSuffix(cluster.UnitName(unit), ".service")
 		switch program := n.Report.Programs[unit]; {
 		case program == cluster.ProgramMasked:
 			j.add(Config, n.Name, Warning, "Run 'systemctl unmask' there for that unit. understudy keeps it stopped on a standby.",
 				"the leader unit %s is masked on %s, so it would not start after a failover", unit, n.Name).addCauses(unit)
-		case program == cluster.ProgramMissing && there[unit] != "" && there[unit] != program:
+		case program == cluster.ProgramMissing && canCompare && there[unit] != program:
 			j.add(Config, n.Name, Warning, "Install it there as on "+j.active+", and run 'systemctl daemon-reload'.",
 				"%s lacks the leader unit %s or its program, so it would not start after a failover", n.Name, unit).addCauses(unit)
 		}
