@@ -64,4 +64,6 @@ func TestVerifyFindsALostBackup(t *testing.T) {
 			t.Errorf("without %q, verify ends with %v", lost, err)
 		}
 	}
+	r.saveDatabase(t) // as the error advises
+	must(t, r.Database.Verify(ctx))
 }
