@@ -85,18 +85,20 @@ func (o *owners) forget() {
 
 // onDisk returns the owner of a file whose last known owner is old. The user and the group each
 // stay as in old while the file has their number. For a name that was unknown, that is also the
-// number which the file got instead, whoever has that number on this host.
+// number which the file got instead, whoever has that number on this host. Otherwise an account
+// that was renamed gets its new name.
 func (o *owners) onDisk(file tree.Meta, old *cluster.FileOwner, was replica.UnknownNames) (*cluster.FileOwner, replica.UnknownNames) {
 	if !o.enabled || old == nil {
 		return o.byNumber(file.UID, file.GID), replica.UnknownNames{}
 	}
 	local := o.resolve(old)
 	unknown := replica.UnknownNames{User: was.User && file.UID == old.UID, Group: was.Group && file.GID == old.GID}
-	sameUser, sameGroup := unknown.User || file.UID == local.uid, unknown.Group || file.GID == local.gid
 	found := old
-	if !sameUser || !sameGroup {
+	if file.UID != local.uid || file.GID != local.gid || local.unknown.Any() {
 		found = o.byNumber(file.UID, file.GID)
 	}
+	sameUser := unknown.User || file.UID == local.uid && (!local.unknown.User || found.User == "")
+	sameGroup := unknown.Group || file.GID == local.gid && (!local.unknown.Group || found.Group == "")
 	mixed := *found
 	if sameUser {
 		mixed.User, mixed.UID = old.User, old.UID
@@ -104,10 +106,13 @@ func (o *owners) onDisk(file tree.Meta, old *cluster.FileOwner, was replica.Unkn
 	if sameGroup {
 		mixed.Group, mixed.GID = old.Group, old.GID
 	}
-	if mixed != *found {
-		found = new(mixed) // otherwise many entries share one
+	switch mixed { // many entries share one owner
+	case *old:
+		return old, unknown
+	case *found:
+		return found, unknown
 	}
-	return found, unknown
+	return new(mixed), unknown
 }
 
 // repairOwners gives files their owners, if this host has learned the names since the files came.

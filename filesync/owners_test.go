@@ -162,3 +162,26 @@ func TestTwoChownsGiveANumberItsName(t *testing.T) {
 	chown(1003)
 	b.hasOwner("x", "1004:50 644")
 }
+
+func TestRenamedUserKeepsItsFiles(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	_, a, b := pair(t)
+	a.setUsers(map[string]int{"anna": 1003})
+	b.setUsers(map[string]int{"anna": 1004, "bob": 1003})
+	a.write("x", "1")
+	must(t, errors.Join(os.Chown(a.path("."), 1003, 50), os.Chown(a.path("x"), 1003, 50)))
+	a.sendTo(b)
+
+	a.setUsers(map[string]int{"anne": 1003})
+	b.setUsers(map[string]int{"anne": 1004, "bob": 1003})
+	must(t, os.WriteFile(a.path("x"), []byte("2"), 0))
+	a.sendTo(b)
+	b.sendTo() // b checks the owner of the folder
+	b.hasOwner("x", "1004:50 644")
+	b.hasOwner(".", "1004:50 755")
+	if warnings := b.report().Warnings; len(warnings) > 0 {
+		t.Errorf("b warns of %q", warnings)
+	}
+}
