@@ -29,7 +29,8 @@ type damage struct {
 
 var errWrongHash = errors.New("its data has changed without a new timestamp")
 
-// readForPeer reads a block of a file, and records whether it is damaged.
+// readForPeer reads a block of a file, and records whether it is damaged. It queues a file that has
+// changed for a scan: a write through a mapping raises no event, and the peer would ask in vain.
 func (f *folder) readForPeer(name string, r *protocol.Request) ([]byte, error) {
 	root, err := tree.OpenExactly(f.Path)
 	if err != nil {
@@ -44,8 +45,10 @@ func (f *folder) readForPeer(name string, r *protocol.Request) ([]byte, error) {
 				delete(f.damaged, name)
 			}
 		})
-	} else if _, stamp, _ := f.stat(root, name); stamp == e.Stamp && hasBlock(e, r) {
+	} else if info, stamp, _ := f.stat(root, name); stamp == e.Stamp && hasBlock(e, r) {
 		f.with(func(*replica.Replica) { f.damaged[name] = damage{e, r.Offset, cmp.Or(err, errWrongHash)} })
+	} else if s, _ := f.state(); s != nil && info.ID == (tree.ID{Device: s.rootID.Device, Inode: e.Inode}) {
+		s.small.add(name, 0) // not if a mount hides the file: that would pass for a removal
 	}
 	return data, err
 }
