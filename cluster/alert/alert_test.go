@@ -28,6 +28,7 @@ type world struct {
 	own      func(*cluster.Report) // changes that of b
 	mode     cluster.Mode          // of b
 	witness  bool                  // there is a third voter
+	change   func(*health.Snapshot)
 
 	tracker Tracker
 	ledger  Ledger
@@ -73,6 +74,9 @@ func (w *world) snapshot() health.Snapshot {
 			}
 		}
 		s.Nodes, s.View.Nodes[name] = append(s.Nodes, n), n.Node
+	}
+	if w.change != nil {
+		w.change(&s)
 	}
 	return s
 }

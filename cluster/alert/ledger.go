@@ -104,11 +104,11 @@ func (l *Ledger) Advance(in Input) {
 		// The failover will tell of the active node's death, or else the alarm that none is active.
 		_, outageReported := l.Raised[health.Alarm{Kind: health.NoActive}.Key()]
 		if awaitsFailover := a.Node != "" && a.Node == l.Active && in.Active() == "" && !outageReported; !awaitsFailover {
-			l.raise(in, a, in.Tracker.hasLasted(a) || l.belongsToOpenIncident(a))
+			l.raise(in, a, in.Tracker.hasLasted(a) || l.belongsToOpenIncident(in, a))
 		}
 	}
 	for _, a := range in.Tracker.current { // those that come before their cause in the list
-		l.raise(in, a, l.belongsToOpenIncident(a))
+		l.raise(in, a, l.belongsToOpenIncident(in, a))
 	}
 	for _, a := range l.Alarms() {
 		if in.CanJudge(a) && in.Tracker.isGone(a) {
@@ -240,8 +240,14 @@ func failover(from, to string, epoch cluster.Epoch) Notice {
 }
 
 // belongsToOpenIncident reports whether an alarm is a part of what has just happened. It is then
-// raised at once, so that operators get one message.
-func (l *Ledger) belongsToOpenIncident(a health.Alarm) bool {
+// raised at once, so that operators get one message. But a standby that answers gets the usual time
+// to follow a new active node, unless the sync set is known to be empty.
+func (l *Ledger) belongsToOpenIncident(in Input, a health.Alarm) bool {
+	mayFollow := func(n health.Node) bool { return isManager(n) && n.Online && n.Name != in.Active() }
+	isSetEmpty := in.View.SyncMode() == cluster.Available && in.View.Sync.K == 0
+	if a.Kind == health.Unprotected && !isSetEmpty && slices.ContainsFunc(in.Nodes, mayFollow) {
+		return false
+	}
 	open := l.open()
 	return open != nil && slices.ContainsFunc(open.Notices, func(n Notice) bool {
 		return n.Name == Failover && a.Kind == health.Offline && a.Node == n.Standby ||
