@@ -105,7 +105,8 @@ func (d Discarded) Warning(at time.Time) string {
 			"so you may get back commits and files that the cluster had lost", d.Timeline)
 	case d.ByHeal:
 		return fmt.Sprintf("that time may lie in a partition. This restore follows the minority's database, which the heal has kept. "+
-			"It lacks the majority's commits during the partition, on timeline %d", d.Timeline)
+			"It lacks the majority's commits during the partition, on timeline %d. The files may not match that database: "+
+			"the majority's removals apply, and the minority's changes may be undone. Some of those files are not listed as in doubt", d.Timeline)
 	}
 	advice := "choose an earlier time, such as that of a backup of files from before the promotion"
 	if !d.Until.IsZero() {

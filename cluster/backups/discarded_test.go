@@ -65,3 +65,11 @@ func TestFindDiscarded(t *testing.T) {
 		}
 	}
 }
+
+// The heal has merged the files of both sides, so the versions do not show the minority's alone.
+func TestARestoreIntoAPartitionWarnsOfTheFiles(t *testing.T) {
+	got := Discarded{Timeline: 4, ByHeal: true}.Warning(time.Now())
+	if !strings.Contains(got, "files may not match") || !strings.Contains(got, "not listed as in doubt") {
+		t.Errorf("got %q", got)
+	}
+}
