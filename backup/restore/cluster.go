@@ -71,7 +71,8 @@ func (j *job) checkCluster(ctx context.Context) error {
 	case other == nil && view.Info.Restored == j.Timeline && slices.Contains(j.Done, stepFiles):
 		return nil // only the last step is left
 	case !isOurs && j.HasStopped():
-		return errors.Join(errors.New("the restore of this node was canceled or replaced by another one; begin again with --at"), j.discard())
+		return errors.Join(errors.New("the restore of this node was canceled or replaced by another one, so there is nothing to continue. "+
+			"Look at 'understudy cluster events' before you begin a new one with --at: it would lose the writes since then"), j.discard())
 	case isOurs && other.Timeline == j.Timeline && j.Timeline > 0:
 		return nil // past the point of no return
 	case j.Timeline > 0 && backups.HighestTimeline(view) >= j.Timeline:

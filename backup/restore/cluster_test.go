@@ -195,3 +195,14 @@ func TestRestoreKnowsTheTimeOfItsUndo(t *testing.T) {
 		t.Errorf("got %s, want %s; the restore says %q", got, at, j.Show.(*notes).text)
 	}
 }
+
+// Another manager may have repeated the restore long ago. One more would lose the writes since.
+func TestAReplacedRestoreSaysWhatAnotherWouldCost(t *testing.T) {
+	t.Parallel()
+	j := &job{Host: newStandby(t, "127.71.14.19")}
+	j.Done = []string{stepStop}
+	err := j.checkCluster(t.Context())
+	if err == nil || !strings.Contains(err.Error(), "nothing to continue") || strings.Contains(err.Error(), "begin again") {
+		t.Errorf("got %v", err)
+	}
+}
