@@ -265,7 +265,7 @@ func (j *judge) database(n Node) {
 	}
 	if ids := r.Vitals.KeptWrites; len(ids) > 0 {
 		j.add(KeptWrites, n.Name, Warning, "Review them with 'understudy divergence show ID'. To keep them, stop the application in maintenance, "+
-			"and use 'understudy divergence apply ID'; see \"Recover lost writes\" in docs/guides/partitions.md. "+
+			"and use 'understudy divergence apply --yes ID'; see \"Recover lost writes\" in docs/guides/partitions.md. "+
 			"Then delete /var/lib/understudy/divergence/ID on "+n.Name+", which may be their only copy.",
 			"%s keeps writes that the cluster does not have: %s", n.Name, strings.Join(ids, ", ")).addCauses(ids...)
 	}

@@ -149,7 +149,7 @@ func TestTheRemedyFitsTheCause(t *testing.T) {
 		"Free some space":            func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "no space left on device" },
 		"journalctl -k":              func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "read-only file system" },
 		"understudy-postgres-helper": func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "hangs: a write has not ended for 28s" },
-		"divergence apply ID":        func(n *Node) { n.Report.Vitals.KeptWrites = []string{"x"} },
+		"divergence apply --yes ID":  func(n *Node) { n.Report.Vitals.KeptWrites = []string{"x"} },
 		"Mount the right disk":       func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "missing; " + cluster.MountHint },
 	} {
 		s := healthy()
