@@ -35,6 +35,8 @@ type folder struct {
 	top         atomic.Pointer[localTop] // nil before the first scan
 	updatingTop sync.Mutex
 
+	applyingRole sync.Mutex // so that an earlier term never replaces a later one
+
 	lastSearch straySearch // only a session that opens uses it
 
 	// writing is held from the check of a file, through its change, until the index has it.
@@ -124,6 +126,8 @@ func (f *folder) entry(name string) (e *replica.Entry) {
 // are all that it has made. So no other node counts while this one may still win the heal, or has
 // won an election that the view does not show yet.
 func (f *folder) applyRole() (active string) {
+	f.applyingRole.Lock()
+	defer f.applyingRole.Unlock()
 	term := f.engine.opts.Term()
 	f.with(func(r *replica.Replica) {
 		role := f.engine.role.get()

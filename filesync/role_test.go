@@ -96,6 +96,29 @@ func TestAMinoritysRemovalsFollowItsDatabase(t *testing.T) {
 	}
 }
 
+// A node begins to serve a minority while its last view still names the former active node. The
+// application may remove a file before file-sync has polled the term again.
+func TestAMinorityKeepsItsFirstRemoval(t *testing.T) {
+	_, a, b := pair(t)
+	b.stop()
+	var term atomic.Value
+	term.Store(cluster.Term{})
+	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+	b.run()
+	a.write("unread", "mail")
+	a.sendTo(b)
+	a.stop()
+
+	term.Store(cluster.Term{ID: "minority", Serving: true, Minority: true, Undecided: true, Epoch: 1})
+	must(t, os.Remove(b.path("unread")))
+	f := b.engine.folders[0]
+	eventually(t, "b finds the removal", func() bool { return f.entry("unread").State != replica.Present })
+	var step replica.Step
+	if f.with(func(r *replica.Replica) { step = r.Decide("unread") }); step.Action != replica.Nothing || f.entry("unread").State != replica.Removing {
+		t.Error("b takes its removal back")
+	}
+}
+
 // A hand-over frees the lock before it waits for the last files.
 func TestAServingNodeConfirmsRemovalsWithoutTheLock(t *testing.T) {
 	st, a, b := pair(t)

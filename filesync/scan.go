@@ -353,6 +353,7 @@ func (s *scan) record() error {
 		return err
 	}
 	term, down := s.engine.opts.Term(), s.downtime
+	s.applyRole() // the role of an earlier term would undo this term's removals
 	isFirstScan := down != downtime{}
 	down.promoted = isFirstScan && term.ID != s.terms.get().Seen
 	err := s.decide(func(r *replica.Replica) (entries []*replica.Entry) {
