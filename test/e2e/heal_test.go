@@ -43,6 +43,8 @@ func TestBackupsAfterAHeal(t *testing.T) {
 	g.waitServesMinority(t, "node1")
 	write("node1", "minority")
 	at := time.Now()
+	write(cut.Active, "majority, later") // so the archive shows that its timeline was in use then
+	g.must(t, cut.Active, "backup", "create")
 	time.Sleep(election.ClockSkew + 2*time.Second) // the later write wins
 	write("node1", "too late")
 	g.mustDev(t, "heal")
