@@ -122,6 +122,22 @@ func TestMinorityGivesWay(t *testing.T) {
 	})
 }
 
+// The active node takes the address from a minority on its own network, but from no other host.
+func TestOverruledHostGivesWay(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, b *host) {
+		eventually(t, "a holds the address", a.claim(longLease, false).holds)
+		other := b.claim(longLease, true, "02:00:00:00:00:01")
+		eventually(t, "b sees that a has the address", other.seesConflict)
+		if b.hasAddress() {
+			t.Fatal("b took the address from a host that it does not overrule")
+		}
+		other.freeze()
+		eventually(t, "b holds the address", b.claim(longLease, true, a.mac()).holds)
+		eventually(t, "a gives way", func() bool { return !a.hasAddress() })
+		eventually(t, "the client reaches b", func() bool { return greeting(b.address.Addr()) == "b" })
+	})
+}
+
 // A node that a firewall has cut off still sees the address come free during a hand-over.
 func TestMinorityDoesNotTakeTheAddressWhileItMoves(t *testing.T) {
 	onBothFamilies(t, func(t *testing.T, a, b *host) {
@@ -166,6 +182,9 @@ func TestAddressInAnotherNetworkIsRefused(t *testing.T) {
 	err := Check(t.Context(), netip.MustParsePrefix("192.0.2.100/24"), false)
 	if err == nil || !strings.Contains(err.Error(), "no interface in the network 192.0.2.0/24") {
 		t.Errorf("got %v, want an error that names the network", err)
+	}
+	if mac := MAC(netip.MustParsePrefix("192.0.2.100/24")); mac != "" {
+		t.Errorf("this host would answer with %s", mac)
 	}
 }
 

@@ -1,7 +1,7 @@
 // Package address keeps the cluster's address on this host for as long as handler-runner claims it.
 //
 // The Keeper runs in address-keeper, the only process that may change the host's network. A claim
-// is a deadline and nothing else. The address and the command come from root's understudy.yaml.
+// names neither the address nor the command. Both come from root's understudy.yaml.
 package address
 
 import (

@@ -40,8 +40,9 @@ type Link struct {
 	namedAt   time.Time
 }
 
-// Hold takes the address if no other host answers for it. If another host answers later, a node
-// with a lease keeps the address, and a node without one gives it up for leaveFreeFor.
+// Hold takes the address if no other host answers for it, except those that the claim overrules. If
+// another host answers later, a node with a lease keeps the address, and a node without one gives
+// it up for leaveFreeFor.
 func (l *Link) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool, problem error) {
 	nic, err := findInterface(l.Prefix)
 	if err != nil {
@@ -49,7 +50,7 @@ func (l *Link) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool,
 	}
 	due := !nic.held || time.Since(l.announced) >= announceEvery
 	if due {
-		l.conflict = l.keepMAC(nic.probe(ctx))
+		l.conflict = l.keepMAC(nic.probe(ctx, claim.Overrule...))
 	}
 	if !claim.Lease && errors.Is(l.conflict, ErrInUse) {
 		l.inUseAt = time.Now()
@@ -103,6 +104,19 @@ func Check(ctx context.Context, address netip.Prefix, probe bool) error {
 		return fmt.Errorf("%w. If a cluster has it, join that cluster instead of starting one", err)
 	}
 	return err
+}
+
+// MAC returns the MAC address with which this host answers for the address, or "" if it cannot.
+func MAC(address netip.Prefix) string {
+	if !address.IsValid() {
+		return ""
+	}
+	nic, _ := findInterface(address) // a link without a carrier still has its MAC address
+	ifi, err := net.InterfaceByIndex(nic.index)
+	if err != nil {
+		return ""
+	}
+	return ifi.HardwareAddr.String()
 }
 
 // networkInterface is the interface that the address belongs on, as it was just observed.

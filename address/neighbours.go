@@ -61,11 +61,16 @@ func (n networkInterface) withNeighbours(do func(neighbours) error) error {
 	return do(conn)
 }
 
-// probe returns nil if no other host answers for the address. The error may wrap ErrInUse.
-func (n networkInterface) probe(ctx context.Context) error {
+// probe returns nil if no other host answers for the address, apart from the MAC addresses in
+// ignore. The error may wrap ErrInUse.
+func (n networkInterface) probe(ctx context.Context, ignore ...string) error {
 	own, err := net.Interfaces() // Linux answers for an address on all of them
 	if err != nil {
 		return err
+	}
+	ignore = slices.Clone(ignore)
+	for _, ifi := range own {
+		ignore = append(ignore, ifi.HardwareAddr.String())
 	}
 	return n.withNeighbours(func(conn neighbours) error {
 		for i := 0; i < probeRequests && ctx.Err() == nil; i++ {
@@ -74,7 +79,7 @@ func (n networkInterface) probe(ctx context.Context) error {
 					return fmt.Errorf("probe for the address: %w", err)
 				}
 			}
-			if err := listen(conn, own); err != nil {
+			if err := listen(conn, ignore); err != nil {
 				return err
 			}
 		}
@@ -83,7 +88,7 @@ func (n networkInterface) probe(ctx context.Context) error {
 }
 
 // listen returns nil if no other host answers within probeInterval.
-func listen(conn neighbours, own []net.Interface) error {
+func listen(conn neighbours, ignore []string) error {
 	if err := conn.SetReadDeadline(time.Now().Add(probeInterval)); err != nil {
 		return err
 	}
@@ -94,7 +99,7 @@ func listen(conn neighbours, own []net.Interface) error {
 			return nil
 		case err != nil:
 			return fmt.Errorf("probe for the address: %w", err)
-		case !slices.ContainsFunc(own, func(i net.Interface) bool { return bytes.Equal(i.HardwareAddr, mac) }):
+		case !slices.Contains(ignore, mac.String()):
 			return fmt.Errorf("%w (MAC address %s); if it is the active node of the other side of a partition, or of another cluster, "+
 				"leave the address there. If a restore has replaced that host, turn it off. "+
 				"If it is an unrelated host, remove the address there, or choose another", ErrInUse, mac)

@@ -188,6 +188,11 @@ func (h *host) hasAddress() bool {
 	return strings.Contains(h.ip("address show"), " "+h.address.Addr().String()+"/")
 }
 
+func (h *host) mac() string {
+	h.t.Helper()
+	return strings.Fields(h.ip("-brief link show eth0"))[2]
+}
+
 // handler plays handler-runner: it renews a claim until it is frozen.
 type handler struct {
 	freeze func()
@@ -197,14 +202,15 @@ type handler struct {
 // longLease outlasts every test.
 const longLease = time.Minute
 
-func (h *host) claim(lifetime time.Duration, lease bool) *handler {
+func (h *host) claim(lifetime time.Duration, lease bool, overrule ...string) *handler {
 	ctx, cancel := context.WithCancel(h.t.Context())
 	var running sync.WaitGroup
 	c := &handler{freeze: func() { cancel(); running.Wait() }}
 	c.latest.Store(&cluster.AddressReport{})
 	running.Go(func() {
 		for wait.Sleep(ctx, 20*time.Millisecond) == nil {
-			if r, err := Send(h.socket, cluster.AddressClaim{Until: time.Now().Add(lifetime), Lease: lease}); err == nil {
+			claim := cluster.AddressClaim{Until: time.Now().Add(lifetime), Lease: lease, Overrule: overrule}
+			if r, err := Send(h.socket, claim); err == nil {
 				c.latest.Store(&r)
 			}
 		}

@@ -15,7 +15,7 @@ import (
 const (
 	// callTimeout and maxRequest limit one call on the socket.
 	callTimeout = 500 * time.Millisecond
-	maxRequest  = 256
+	maxRequest  = 512
 )
 
 // request is all that a caller can say. The deadline is absolute, so a request that was delayed
@@ -23,6 +23,8 @@ const (
 type request struct {
 	Until time.Duration `json:"until"` // since boot; zero: release the address
 	Lease bool          `json:"lease"`
+
+	Overrule []string `json:"overrule,omitempty"`
 }
 
 // Serve takes one claim from each connection, in order, and answers with the report. It returns
@@ -58,13 +60,13 @@ func (k *Keeper) answer(conn net.Conn) error {
 	if err != nil {
 		return err
 	}
-	return json.NewEncoder(conn).Encode(k.Claim(cluster.AddressClaim{Until: until, Lease: r.Lease}))
+	return json.NewEncoder(conn).Encode(k.Claim(cluster.AddressClaim{Until: until, Lease: r.Lease, Overrule: r.Overrule}))
 }
 
 // Send passes a claim to the Keeper that listens on socket, and returns its report. The report does
 // not show the effect of this claim yet.
 func Send(socket string, c cluster.AddressClaim) (report cluster.AddressReport, err error) {
-	r := request{Lease: c.Lease}
+	r := request{Lease: c.Lease, Overrule: c.Overrule}
 	if !c.Until.IsZero() {
 		if r.Until, err = deadman.ToBootTime(c.Until); err != nil {
 			return report, err

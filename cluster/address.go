@@ -13,6 +13,18 @@ type AddressClaim struct {
 	// Lease is false for a node that accepts writes without one. Such a node gives way to any other
 	// host that has the address.
 	Lease bool
+	// Overrule has the MAC addresses whose answers do not keep this node from taking the address.
+	Overrule []string
+}
+
+// kernelGrace is how long the kernel may keep the address after a lease, with a second to spare.
+const kernelGrace = 3 * time.Second
+
+// OverrulesManagers reports whether the active node has waited long enough for the address to ignore
+// the other managers. No earlier lease holds it by then. So an answer for a manager comes from a
+// switch's cache, or from a node without a lease, which gives way.
+func (l Lease) OverrulesManagers(waited time.Duration) bool {
+	return l.Left > 0 && waited > l.Longest+kernelGrace
 }
 
 // AddressObservation is what a node knows when it claims the address.

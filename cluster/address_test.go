@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"fmt"
+	"reflect"
 	"testing"
 	"time"
 )
@@ -15,19 +16,32 @@ func TestAddressClaim(t *testing.T) {
 	}{
 		"a standby":              {AddressObservation{State: Standby}, AddressClaim{}},
 		"elected":                {AddressObservation{State: Promoting}, AddressClaim{}},
-		"has the lock":           {AddressObservation{State: Promoting, LeaseUntil: soon}, AddressClaim{soon, true}},
-		"active":                 {AddressObservation{State: Active, LeaseUntil: soon}, AddressClaim{soon, true}},
+		"has the lock":           {AddressObservation{State: Promoting, LeaseUntil: soon}, AddressClaim{Until: soon, Lease: true}},
+		"active":                 {AddressObservation{State: Active, LeaseUntil: soon}, AddressClaim{Until: soon, Lease: true}},
 		"the lease has ended":    {AddressObservation{State: Active, LeaseUntil: now}, AddressClaim{}},
 		"fenced, with the lock":  {AddressObservation{State: Fenced, LeaseUntil: soon}, AddressClaim{}},
-		"paused":                 {AddressObservation{State: Active, LeaseUntil: soon, Unfenced: true}, AddressClaim{full, true}},
-		"paused without a lease": {AddressObservation{State: Paused, Unfenced: true}, AddressClaim{full, false}},
+		"paused":                 {AddressObservation{State: Active, LeaseUntil: soon, Unfenced: true}, AddressClaim{Until: full, Lease: true}},
+		"paused without a lease": {AddressObservation{State: Paused, Unfenced: true}, AddressClaim{Until: full}},
 		"paused and stopped":     {AddressObservation{State: Paused}, AddressClaim{}},
-		"serves a minority":      {AddressObservation{State: ActiveMinority, Unfenced: true}, AddressClaim{full, false}},
+		"serves a minority":      {AddressObservation{State: ActiveMinority, Unfenced: true}, AddressClaim{Until: full}},
 	} {
 		c.o.Now, c.o.Lifetime = now, 2*time.Second
-		if got := c.o.Claim(); got != c.want {
+		if got := c.o.Claim(); !reflect.DeepEqual(got, c.want) {
 			t.Errorf("%s: %+v, want %+v", name, got, c.want)
 		}
+	}
+}
+
+func TestOnlyALeaseOverrulesManagers(t *testing.T) {
+	lease := Lease{Left: time.Second, Longest: 10 * time.Second}
+	if lease.OverrulesManagers(12 * time.Second) {
+		t.Error("the kernel of a frozen host may still have the address")
+	}
+	if !lease.OverrulesManagers(14 * time.Second) {
+		t.Error("the active node still waits, although every earlier lease has ended")
+	}
+	if (Lease{}).OverrulesManagers(time.Hour) {
+		t.Error("a node without a lease takes the address")
 	}
 }
 

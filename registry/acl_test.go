@@ -116,7 +116,7 @@ func view(ctx context.Context, c *registry.Client, _ *api.Client) error {
 }
 
 func announce(ctx context.Context, c *registry.Client, _ *api.Client) error {
-	return c.Agent.Announce(ctx, manager("m"), cluster.RoleActive, time.Minute)
+	return c.Agent.Announce(ctx, manager("m"), cluster.RoleActive, "", time.Minute)
 }
 
 func refused(err error) bool {

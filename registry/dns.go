@@ -38,13 +38,16 @@ const (
 	roleCheck = "service:" + roleID // as Consul names it
 )
 
-// announced is the metadata key that makes each announcement unique.
-const announced = "announced"
+// The metadata keys of an announcement.
+const (
+	announced = "announced" // makes each announcement unique
+	macKey    = "mac"       // see MACs
+)
 
 // Announce publishes this node's role in Consul's DNS, replacing the previous role. It returns when
 // Consul's leader has it; the DNS of a follower may lag. DNS omits the node unless KeepAnnounced is
 // called within the TTL. Without a leader it changes nothing, and the error wraps ErrUnavailable.
-func (c *Agent) Announce(ctx context.Context, n cluster.Node, role cluster.Role, ttl time.Duration) error {
+func (c *Agent) Announce(ctx context.Context, n cluster.Node, role cluster.Role, mac string, ttl time.Duration) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	// Check for a leader first. Without one the agent would block, and accept no check updates.
@@ -55,7 +58,7 @@ func (c *Agent) Announce(ctx context.Context, n cluster.Node, role cluster.Role,
 	// (setServiceStateLocked in Consul's agent/local/state.go). The stamp makes it differ.
 	stamp := time.Now().Format(time.RFC3339Nano)
 	service := &api.AgentServiceRegistration{
-		ID: roleID, Name: roleService(n.Kind), Port: n.Ports.Postgres, Meta: map[string]string{announced: stamp},
+		ID: roleID, Name: roleService(n.Kind), Port: n.Ports.Postgres, Meta: map[string]string{announced: stamp, macKey: mac},
 		Check: &api.AgentServiceCheck{TTL: ttl.String(), Status: api.HealthPassing, Notes: stamp},
 	}
 	if role != cluster.RoleNone {
@@ -90,6 +93,24 @@ func (c *Agent) announcement(ctx context.Context, node string) (stamp string, er
 		return "", nil
 	}
 	return there.Services[roleID].Meta[announced], nil
+}
+
+// MACs returns the MAC address that each manager last announced, also if that manager is down. With
+// it, the manager answers for the cluster's address.
+func (c *Agent) MACs(ctx context.Context) (map[string]string, error) {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	roles, _, err := c.api.Catalog().Service(roleService(cluster.Manager), "", reading(ctx))
+	if err != nil {
+		return nil, failed("read the managers' MAC addresses", err)
+	}
+	macs := map[string]string{}
+	for _, role := range roles {
+		if mac := role.ServiceMeta[macKey]; mac != "" {
+			macs[role.Node] = mac
+		}
+	}
+	return macs, nil
 }
 
 // KeepAnnounced resets the TTL of the announcement. It needs no Consul leader. The error wraps

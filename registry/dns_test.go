@@ -47,7 +47,7 @@ func testAnnounce(t *testing.T, f *fixture) {
 		if role == cluster.RoleRunner {
 			n.Kind = cluster.Runner
 		}
-		check(t, f.Agent.Announce(ctx, n, role, long))
+		check(t, f.Agent.Announce(ctx, n, role, "", long))
 		expectOnlyRole(t, f.server, role)
 	}
 	if port, err := registrytest.LookupPort(ctx, f.server.Config.DNSAddress(), cluster.RoleActive); err != nil || port != 5432 {
@@ -63,7 +63,7 @@ func testAnnounce(t *testing.T, f *fixture) {
 	// The next announcement repairs a check that fails only on the servers.
 	f.failOnServers(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
 	waitFor(t, "DNS returns no active node", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 0 })
-	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, long))
+	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, "", long))
 	expectOnlyRole(t, f.server, cluster.RoleActive)
 
 	// A restarted agent remembers the announcement, but treats it as failed until it is refreshed.
@@ -74,8 +74,11 @@ func testAnnounce(t *testing.T, f *fixture) {
 	})
 
 	// DNS omits a node that stops refreshing its announcement.
-	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, 200*time.Millisecond))
+	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, "02:00:00:00:00:01", 200*time.Millisecond))
 	waitFor(t, "the announcement expires", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 0 })
+	if macs, err := f.Agent.MACs(ctx); err != nil || macs[node] != "02:00:00:00:00:01" {
+		t.Errorf("the MAC addresses are %v, %v; want that of the silent node", macs, err)
+	}
 	check(t, f.Agent.KeepAnnounced(ctx))
 	waitFor(t, "the node is back in DNS", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 1 })
 }
@@ -89,7 +92,7 @@ func TestDNSWithoutMajority(t *testing.T) {
 	other := registrytest.Join(t, "127.10.1.32", "127.10.1.31")
 	c, node := first.Client(), first.Config.Name
 	check(t, c.Raft.WaitVoter(ctx, other.Config.Name))
-	check(t, c.Agent.Announce(ctx, manager(node), cluster.RoleActive, time.Minute))
+	check(t, c.Agent.Announce(ctx, manager(node), cluster.RoleActive, "", time.Minute))
 	expectOnlyRole(t, first, cluster.RoleActive)
 	expectOnlyRole(t, other, cluster.RoleNone)
 	other.Kill()
@@ -99,9 +102,9 @@ func TestDNSWithoutMajority(t *testing.T) {
 		_, err := registrytest.Lookup(try, first.Config.DNSAddress(), cluster.RoleActive)
 		return err != nil
 	})
-	want(t, c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute), registry.ErrUnavailable)
+	want(t, c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, "", time.Minute), registry.ErrUnavailable)
 	other.Restart()
-	waitFor(t, "there is a majority", func() bool { return c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, time.Minute) == nil })
+	waitFor(t, "there is a majority", func() bool { return c.Agent.Announce(ctx, manager(node), cluster.RoleStandby, "", time.Minute) == nil })
 	// Announce has asked the leader. If that is now the other server, this one applies it later.
 	waitFor(t, "the first server has the announcement", func() bool {
 		nodes, _ := registrytest.Lookup(ctx, first.Config.DNSAddress(), cluster.RoleStandby)

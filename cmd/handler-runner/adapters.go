@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/understudy-ha/understudy/address"
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
@@ -131,7 +132,7 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	return &announcer{
 		role: h.Role, keep: a.reg.Agent.KeepAnnounced, ttl: ttl, log: a.host.Log,
 		announce: func(ctx context.Context, r cluster.Role) error {
-			return a.reg.Agent.Announce(ctx, n, r, ttl())
+			return a.reg.Agent.Announce(ctx, n, r, address.MAC(a.host.Config.Address.Prefix), ttl())
 		},
 	}
 }

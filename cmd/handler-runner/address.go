@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"net"
 	"sync/atomic"
 	"time"
 
@@ -47,14 +48,20 @@ func (a *adapters) claimAddress(ctx context.Context, h *handlerrunner.Handler) e
 		return nil
 	}
 	a.address.latest.Store(&cluster.AddressReport{Address: configured.String()})
-	lastGood := time.Now()
+	lastGood, waitingSince := time.Now(), time.Now()
 	for pause := time.Duration(0); wait.SleepOrWake(ctx, pause, a.address.changed) == nil; {
 		pause = claimEvery
 		claim, known := h.AddressClaim()
 		if !known {
 			continue
 		}
+		if h.Lease().OverrulesManagers(time.Since(waitingSince)) {
+			claim.Overrule = a.managerMACs(ctx, h.View())
+		}
 		r, err := address.Send(a.host.Layout.AddressKeeper(), claim)
+		if r.Held || !claim.Lease {
+			waitingSince = time.Now()
+		}
 		if err != nil || r.Address != configured.String() {
 			r = cluster.AddressReport{Address: configured.String(), Problem: keeperSilent}
 		}
@@ -76,4 +83,17 @@ func (a *adapters) claimAddress(ctx context.Context, h *handlerrunner.Handler) e
 		}
 	}
 	return nil
+}
+
+// managerMACs returns the known MAC addresses of the managers. It must not delay the next claim.
+func (a *adapters) managerMACs(ctx context.Context, view cluster.View) (macs []string) {
+	ctx, cancel := context.WithTimeout(ctx, claimEvery)
+	defer cancel()
+	announced, _ := a.reg.Agent.MACs(ctx) // the next claim tries again
+	for _, name := range view.Managers() {
+		if mac, err := net.ParseMAC(announced[name]); err == nil {
+			macs = append(macs, mac.String())
+		}
+	}
+	return macs
 }

@@ -43,6 +43,7 @@ func (h *testCluster) injectFaults() {
 	r.outageWithoutFailover("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
 
 	address.finish(r)
+	h.checkAddressInASwitchCache()
 	h.checkAddressOfAnotherHost()
 	stop()
 	h.checkNothingLost(w.Journal())
