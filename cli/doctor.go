@@ -18,7 +18,6 @@ import (
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/packaging"
-	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/services"
 	"github.com/understudy-ha/understudy/watcher"
 )
@@ -100,31 +99,7 @@ func examine(c *urfave.Context) []finding {
 	if self := h.Record.Node; self.Kind == cluster.Manager {
 		findings = append(findings, judgePings(watcher.PingOutside(c.Context, self, o.snapshot.View.Options(self.Name)))...)
 	}
-	if servers, err := m.reg.Raft.Servers(c.Context); err == nil { // an alarm reports a Consul without a leader
-		findings = append(findings, judgeServers(o.snapshot.View, servers)...)
-	}
 	return append(findings, diagnose(o.snapshot)...)
-}
-
-// judgeServers returns a finding for each removed node that is still in Raft's configuration.
-func judgeServers(view cluster.View, servers []registry.Server) (findings []finding) {
-	for _, s := range servers {
-		if _, removed := view.Removed[s.Node]; removed {
-			findings = append(findings, finding{
-				Result: string(health.Critical),
-				Text:   s.Node + " was removed, but is still one of Consul's servers and counts toward the quorum",
-				Remedy: fmt.Sprintf("If that host runs, run 'understudy cluster teardown --yes' there. "+
-					"Then run 'understudy cluster nodes remove %s' on a manager.", s.Node),
-			})
-		} else if s.IsNameless() {
-			findings = append(findings, finding{
-				Result: string(health.Critical),
-				Text:   "the Consul server at " + s.Address + " belongs to no member, but counts toward the quorum",
-				Remedy: fmt.Sprintf("Run 'understudy cluster nodes remove %s' on a manager.", s.Address),
-			})
-		}
-	}
-	return findings
 }
 
 // judgePings returns a finding for the hosts that decide whether this one is isolated, unless the

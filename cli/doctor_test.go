@@ -11,7 +11,6 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
-	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/services"
 )
 
@@ -69,18 +68,6 @@ func TestDoctorWarnsOfBackupsWithoutLandlock(t *testing.T) {
 		if got, _, _ := strings.Cut(out.String(), " "); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, &out, c.want)
 		}
-	}
-}
-
-func TestDoctorNamesRemovedServers(t *testing.T) {
-	view := cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}, "gamma": {}}}
-	got := judgeServers(view, []registry.Server{{Node: "alpha"}, {Node: "beta"}})
-	if len(got) != 1 || !strings.Contains(got[0].Remedy, "nodes remove beta") {
-		t.Errorf("got %+v, want one finding for beta", got)
-	}
-	got = judgeServers(view, []registry.Server{{Node: "fd00::3", Address: "fd00::3"}})
-	if len(got) != 1 || !strings.Contains(got[0].Remedy, "nodes remove fd00::3") {
-		t.Errorf("got %+v, want one finding for the nameless server", got)
 	}
 }
 

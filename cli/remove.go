@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"fmt"
-	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
@@ -28,7 +27,16 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	name := args[0]
 	_, member := view.Nodes[name]
 	if _, begun := view.Removed[name]; !member && !begun {
-		return removeServer(c, m, name)
+		servers, err := registry.RetryRead(c.Context, m.reg.Raft.Servers)
+		if err != nil {
+			return err
+		}
+		if name, err = strayName(servers, name); err != nil {
+			return err
+		}
+		if _, begun := view.Removed[name]; !begun {
+			return removeServer(c, m, name)
+		}
 	}
 	if c.Bool("rotate-keys") && name == m.host.Record.Node.Name {
 		return usagef("%s must not know the new keys; run the command on another manager", name)
@@ -61,16 +69,18 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	return m.rotateKeys(ctx, c, name)
 }
 
-// removeServer removes a Consul server that has neither a member nor a tombstone. A new member may
-// have the name of its node by now, so the operator gives its address.
+// strayName returns the name of the server that has this name or address, and belongs to no member.
+func strayName(servers []registry.Server, given string) (string, error) {
+	for _, s := range servers {
+		if !s.Member && (s.Node == given || s.Address == given) {
+			return s.Node, nil
+		}
+	}
+	return "", unknownNode(given)
+}
+
+// removeServer removes a Consul server that has neither a member nor a tombstone.
 func removeServer(c *urfave.Context, m *member, name string) error {
-	servers, err := registry.RetryRead(c.Context, m.reg.Raft.Servers)
-	if err != nil {
-		return err
-	}
-	if !slices.ContainsFunc(servers, func(s registry.Server) bool { return s.Node == name && !s.Member }) {
-		return unknownNode(name)
-	}
 	if c.Bool("rotate-keys") {
 		return usagef("--rotate-keys needs the name of a member or of a removed node")
 	}

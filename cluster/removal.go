@@ -35,6 +35,21 @@ func (v View) CheckQuorumWithout(name string, alive, strays []string) error {
 	return nil
 }
 
+// StrayServers returns those addresses of Consul's servers that belong to no manager or witness. An
+// unfinished removal leaves such a server, and it counts toward the quorum. Read the addresses
+// before the view, because a host becomes a member before its server starts.
+func (v View) StrayServers(addresses []string) []string {
+	return slices.DeleteFunc(slices.Clone(addresses), func(address string) bool {
+		return slices.ContainsFunc(v.Voters(), func(name string) bool { return v.Nodes[name].Address == address })
+	})
+}
+
+// StrayRemedy says how to remove one of the StrayServers.
+func StrayRemedy(address string) string {
+	return "If that host runs, run 'understudy cluster teardown --yes' there. " +
+		"Then run 'understudy cluster nodes remove " + address + "' on a manager."
+}
+
 // MayServeMinority reports whether a member is allowed to accept writes while it is cut off.
 func (v View) MayServeMinority(name string) bool {
 	return v.Nodes[name].Kind == Manager && MinorityMode(v.Options(name).Get("minority_mode")) == MinorityActive

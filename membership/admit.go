@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -66,6 +67,10 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	if err := a.Registry.Tokens.Check(ctx, r.TokenID, matches, use, time.Now()); err != nil {
 		return api.JoinReply{}, tokenError(err)
 	}
+	servers, err := a.Registry.Raft.Addresses(ctx)
+	if err != nil {
+		return api.JoinReply{}, err
+	}
 	view, err := a.Registry.Store.View(ctx)
 	if err != nil {
 		return api.JoinReply{}, err
@@ -77,7 +82,7 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 		return api.JoinReply{}, err
 	}
 	if _, isRepeated := view.Nodes[r.Node.Name]; !isRepeated {
-		if err := CheckStandbys(ctx, view, r.Node.Kind, a.Report); err != nil {
+		if err := cmp.Or(checkStrays(view, servers, r.Node), CheckStandbys(ctx, view, r.Node.Kind, a.Report)); err != nil {
 			return api.JoinReply{}, api.Errorf(http.StatusConflict, api.CodeFailed, "%v", err)
 		}
 	}
@@ -103,6 +108,17 @@ func (a Admitter) admit(ctx context.Context, r api.JoinRequest) (api.JoinReply, 
 	}
 	a.Log.Info("admitted", "newcomer", r.Node.Name, "address", r.Node.Address, "kind", string(r.Node.Kind))
 	return reply, nil
+}
+
+// checkStrays refuses a new voter while a removed node has a vote. With both, the loss of one more
+// host would cost the quorum. A server at the same address replaces the stray one.
+func checkStrays(view cluster.View, servers []string, n cluster.Node) error {
+	for _, address := range view.StrayServers(servers) {
+		if n.Kind.Votes() && address != n.Address {
+			return fmt.Errorf("Consul still counts the vote of a removed node at %s. %s Then join again", address, cluster.StrayRemedy(address))
+		}
+	}
+	return nil
 }
 
 // add makes the node a member. A repeated join keeps the record of the first one, so that a used

@@ -3,6 +3,7 @@ package membership
 import (
 	"log/slog"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 
@@ -72,6 +73,19 @@ func TestRepeatedJoinKeepsTheRecord(t *testing.T) {
 	must(t, a.Registry.Store.UpdateNode(ctx, "r", func(n *cluster.Node) error { n.Key = "ab"; return nil }))
 	if _, err := a.Admit(ctx, first); err == nil {
 		t.Error("a join with a key that was replaced is accepted")
+	}
+}
+
+// The replacement of a dead node must not join beside that node's vote.
+func TestJoinWaitsForAnUnfinishedRemoval(t *testing.T) {
+	const server = "127.10.14.79"
+	a, r := newAdmission(t, server, cluster.Witness)
+	if _, err := a.Admit(t.Context(), r); err == nil || !strings.Contains(err.Error(), "nodes remove "+server) {
+		t.Fatalf("got %v, want a refusal that names the server without a member", err)
+	}
+	must(t, a.Registry.Store.AddNode(t.Context(), cluster.Node{Name: "m", Kind: cluster.Manager, Address: server}))
+	if _, err := a.Admit(t.Context(), r); err != nil {
+		t.Errorf("the same token is refused although every server has a member: %v", err)
 	}
 }
 

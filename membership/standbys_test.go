@@ -48,11 +48,11 @@ func TestAJoinThatStopsCommitsKeepsItsToken(t *testing.T) {
 	a, r := newAdmission(t, "127.10.14.49", cluster.Manager)
 	_, _, err := a.Registry.Store.SetOptions(ctx, cluster.Options{"sync_mode": "strict"})
 	must(t, err)
-	for i, name := range []string{"a", "b", "c"} {
-		must(t, a.Registry.Store.AddNode(ctx, cluster.Node{Name: name, Address: fmt.Sprint("10.0.1.", i+1), Kind: cluster.Manager}))
+	for name, address := range map[string]string{"a": "127.10.14.49", "b": "10.0.1.2", "c": "10.0.1.3"} {
+		must(t, a.Registry.Store.AddNode(ctx, cluster.Node{Name: name, Address: address, Kind: cluster.Manager}))
 	}
 	a.Report = reportsOf("b")
-	if _, err := a.Admit(ctx, r); err == nil || !strings.Contains(err.Error(), "nodes remove") {
+	if _, err := a.Admit(ctx, r); err == nil || !strings.Contains(err.Error(), "stop all commits") {
 		t.Fatalf("got %v, want a refusal", err)
 	}
 	view, err := a.Registry.Store.View(ctx)

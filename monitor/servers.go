@@ -2,7 +2,6 @@ package monitor
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -13,8 +12,7 @@ import (
 // does not answer.
 const strayAfter = 45 * time.Second
 
-// watchServers finds Consul's servers that belong to no member, until ctx ends. An interrupted
-// removal leaves one. It counts toward the quorum, which only the next failover would show.
+// watchServers reports the servers that have been strays for strayAfter, until ctx ends.
 func (v *vitals) watchServers(ctx context.Context, view func() cluster.View, list func(context.Context) ([]string, error)) {
 	var since map[string]time.Time
 	for wait.Sleep(ctx, measureEvery) == nil {
@@ -26,10 +24,7 @@ func (v *vitals) watchServers(ctx context.Context, view func() cluster.View, lis
 		var strays []string
 		before := since
 		since = map[string]time.Time{}
-		for _, address := range addresses {
-			if slices.ContainsFunc(members.Voters(), func(name string) bool { return members.Nodes[name].Address == address }) {
-				continue
-			}
+		for _, address := range members.StrayServers(addresses) {
 			if since[address] = before[address]; since[address].IsZero() {
 				since[address] = time.Now()
 			}

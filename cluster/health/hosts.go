@@ -160,7 +160,7 @@ func (j *judge) daemons(n Node) {
 // servers takes the judgment of the active node's monitor, whose agent hears Consul's leader.
 func (j *judge) servers() {
 	if strays := limitList(j.Node(j.active).Report.Vitals.StrayServers); len(strays) > 0 {
-		j.add(Daemon, "", Warning, "Run 'understudy doctor' on a manager. It says how to finish that removal.",
+		j.add(Daemon, "", Warning, cluster.StrayRemedy(strays[0]),
 			"Consul still counts the vote of a removed node at %s, so the next failover may fail", strings.Join(strays, ", ")).addCauses(strays...)
 	}
 }
