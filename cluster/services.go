@@ -28,9 +28,21 @@ type ServicesReport struct {
 
 // The values that Programs has instead of a checksum.
 const (
-	ProgramMissing = "missing" // the unit or its program does not exist, or the sandbox hides it
+	ProgramMissing = "missing" // the program does not exist, or the sandbox hides it
 	ProgramMasked  = "masked"
+	ProgramNoUnit  = "not installed"
 )
+
+// LeaderUnitProblem names a leader unit that systemd would refuse to start, or returns "". A
+// missing program is no proof of that.
+func (r ServicesReport) LeaderUnitProblem() string {
+	for _, unit := range slices.Sorted(maps.Keys(r.Programs)) {
+		if program := r.Programs[unit]; program == ProgramMasked || program == ProgramNoUnit {
+			return "its leader unit " + unit + " is " + program
+		}
+	}
+	return ""
+}
 
 // AppStatus is the status of an application check.
 type AppStatus string

@@ -69,6 +69,9 @@ func (e *eligibility) warning() string {
 			return "it has a problem with " + s.Path
 		}
 	}
+	if problem := e.Services().LeaderUnitProblem(); problem != "" {
+		return problem
+	}
 	if e.Files().Broken {
 		return "one of its folders fails"
 	}

@@ -17,9 +17,13 @@ type fakeCheck struct {
 
 // services returns check-runner's report. A host has no check until a command gives it one.
 func (h *host) services(handler *Handler) cluster.ServicesReport {
+	var report cluster.ServicesReport
+	if h.masked.Load() {
+		report.Programs = map[string]string{leaderUnit: cluster.ProgramMasked}
+	}
 	f := h.check.Load()
 	if f == nil {
-		return cluster.ServicesReport{}
+		return report
 	}
 	c := cluster.AppCheck{Name: "login", Unit: alwaysUnit, Status: cluster.AppPassing, Alarm: f.fails == "alarm"}
 	switch {
@@ -30,12 +34,14 @@ func (h *host) services(handler *Handler) cluster.ServicesReport {
 	default:
 		c.Steady = time.Since(f.passesAt) >= steadyTime
 	}
-	return cluster.ServicesReport{Checks: cluster.AppChecks{c}}
+	report.Checks = cluster.AppChecks{c}
+	return report
 }
 
 // applicationCommands are the quick commands for application checks and maintenance.
 var applicationCommands = map[string]func(*world, *host, []string) error{
 	"fail-check": func(_ *world, h *host, args []string) error { h.check.Store(&fakeCheck{fails: args[0]}); return nil },
+	"mask-unit":  func(_ *world, h *host, _ []string) error { h.masked.Store(true); return nil },
 	"pass-check": func(_ *world, h *host, _ []string) error { h.check.Store(&fakeCheck{passesAt: time.Now()}); return nil },
 	"load": func(_ *world, h *host, args []string) error {
 		d, err := time.ParseDuration(args[0])

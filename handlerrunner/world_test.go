@@ -93,6 +93,7 @@ type host struct {
 	lastWriteTakes   time.Duration // to search its WAL for that commit
 
 	check      atomic.Pointer[fakeCheck]
+	masked     atomic.Bool // its leader unit
 	unmounted  atomic.Bool // its folder
 	folderFull atomic.Bool
 	noFileSync atomic.Bool

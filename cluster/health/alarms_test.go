@@ -154,7 +154,7 @@ var alarmCases = []struct {
 	{"warning config b", func(_ *Snapshot, a, b *Node) {
 		a.Report.Programs, b.Report.Programs = map[string]string{"worker": "6f1e"}, map[string]string{"worker": "missing"}
 	}},
-	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Programs = map[string]string{"bill.timer": "missing"} }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Programs = map[string]string{"bill.timer": "not installed"} }},
 	{"", func(_ *Snapshot, a, b *Node) { // an upgrade, and a program in a home directory
 		a.Report.Programs = map[string]string{"worker": "6f1e", "bot": "missing"}
 		b.Report.Programs = map[string]string{"worker": "98ea", "bot": "missing"}

@@ -182,20 +182,18 @@ func (j *judge) noFailover() {
 }
 
 // leaderUnits reports the leader units that a standby could not start. A program that is missing on
-// the active node too is only hidden from check-runner. Only a service has a program, so any other
-// unit needs no checksum there.
+// the active node too is only hidden from check-runner.
 func (j *judge) leaderUnits(n Node) {
 	there := j.Node(j.active).Report.Programs
 	if n.Kind != cluster.Manager || n.Name == j.active {
 		return
 	}
 	for _, unit := range j.View.Maintenance().Outside(limitList(slices.Sorted(maps.Keys(n.Report.Programs)))) {
-		canCompare := there[unit] != "" || j.active != "" && !strings.HasSuffix(cluster.UnitName(unit), ".service")
 		switch program := n.Report.Programs[unit]; {
 		case program == cluster.ProgramMasked:
 			j.add(Config, n.Name, Warning, "Run 'systemctl unmask' there for that unit. understudy keeps it stopped on a standby.",
 				"the leader unit %s is masked on %s, so it would not start after a failover", unit, n.Name).addCauses(unit)
-		case program == cluster.ProgramMissing && canCompare && there[unit] != program:
+		case program == cluster.ProgramNoUnit, program == cluster.ProgramMissing && there[unit] != "" && there[unit] != program:
 			j.add(Config, n.Name, Warning, "Install it there as on "+j.active+", and run 'systemctl daemon-reload'.",
 				"%s lacks the leader unit %s or its program, so it would not start after a failover", n.Name, unit).addCauses(unit)
 		}

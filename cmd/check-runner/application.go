@@ -66,11 +66,14 @@ func (a application) Program(ctx context.Context, unit string) (sum string, err 
 	if d.Masked {
 		return cluster.ProgramMasked, nil
 	}
+	if errors.Is(err, services.ErrUnknownUnit) {
+		return cluster.ProgramNoUnit, nil
+	}
 	if err == nil {
 		sum, err = a.programs.Checksum(d.Command)
 	}
 	// This daemon's sandbox hides some folders, but it hides them on every node.
-	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, services.ErrUnknownUnit) {
+	if errors.Is(err, fs.ErrNotExist) {
 		return cluster.ProgramMissing, nil
 	}
 	return sum, err
