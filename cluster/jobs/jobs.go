@@ -112,7 +112,7 @@ func Decide(p Policy, attempts []Attempt, canceled bool) Step {
 		return Step{State: Waiting}
 	case last.Outcome == Failure && count[Failure] <= p.Retries:
 		delay := min(p.RetryDelay, maxRetryDelay) << min(count[Failure]-1, 16)
-		return Step{State: Waiting, After: last.Ended.Add(min(delay, max(maxRetryDelay, p.RetryDelay)))}
+		return Step{State: Waiting, After: last.Ended.Add(max(p.RetryDelay, min(delay, maxRetryDelay)))}
 	}
 	return Step{State: Failed}
 }

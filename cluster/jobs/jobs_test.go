@@ -30,6 +30,8 @@ func TestDecide(t *testing.T) {
 		{retrying, []Outcome{Interrupted}, false, Step{State: Failed}},
 		{retrying, []Outcome{Refused}, false, Step{State: Failed}},
 		{Policy{Retries: 99, RetryDelay: time.Minute}, slices.Repeat([]Outcome{Failure}, 90), false, Step{Waiting, ended.Add(time.Hour)}},
+		{Policy{Retries: 2, RetryDelay: 6 * time.Hour}, []Outcome{Failure}, false, Step{Waiting, ended.Add(6 * time.Hour)}},
+		{Policy{Retries: 2, RetryDelay: 6 * time.Hour}, []Outcome{Failure, Failure}, false, Step{Waiting, ended.Add(6 * time.Hour)}},
 		{resumable, []Outcome{Interrupted}, false, Step{State: Waiting}},
 		{resumable, []Outcome{Interrupted, Interrupted, Failure}, false, Step{Waiting, ended}},
 		{resumable, []Outcome{Stopped}, false, Step{State: Canceled}},
