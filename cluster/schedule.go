@@ -53,7 +53,8 @@ func (w wallClock) Next(t time.Time) time.Time {
 	in := func(t time.Time, zone *time.Location) time.Time {
 		return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), t.Second(), 0, zone)
 	}
-	for wall := in(t.In(w.zone), time.UTC); ; {
+	// A time in a skipped hour runs an hour later, so the clock may have passed it.
+	for wall := in(t.In(w.zone), time.UTC).Add(-time.Hour); ; {
 		wall = w.utc.Next(wall)
 		next := in(wall, w.zone)
 		if early := wall.Sub(in(next, time.UTC)); early > 0 { // in a skipped hour, west of UTC

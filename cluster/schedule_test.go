@@ -46,3 +46,16 @@ func TestSchedulesRunOnceWhenClocksChange(t *testing.T) {
 		}
 	}
 }
+
+func TestEachTimeInASkippedHourRuns(t *testing.T) {
+	for text, day := range map[string]int{"TZ=Europe/Berlin 10,45 2 * * *": 29, "TZ=America/New_York 10,45 2 * * *": 8} {
+		s, err := cluster.ParseSchedule(text)
+		if err != nil {
+			t.Fatal(err)
+		}
+		first := s.Next(time.Date(2026, 3, day, 0, 0, 0, 0, time.UTC))
+		if second := s.Next(first); second.Sub(first) != 35*time.Minute {
+			t.Errorf("%s: the run after %s is at %s", text, first, second)
+		}
+	}
+}
