@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 	"time"
 
 	urfave "github.com/urfave/cli/v2"
@@ -70,29 +69,6 @@ func listVersions(c *urfave.Context, m *member, args []string) error {
 		}
 		table(w, "WRITTEN REPLACED SIZE KEPT_ON PATH", lines)
 	})
-}
-
-// parseTime reads a local time, a time with a zone, or a duration before now. A local time may
-// begin with "today" or "yesterday".
-func parseTime(c *urfave.Context, flag string, now time.Time) (time.Time, error) {
-	text := c.String(flag)
-	if text == "" {
-		return time.Time{}, nil
-	}
-	if text == "now" {
-		return now, nil
-	}
-	if ago, err := time.ParseDuration(text); err == nil {
-		return now.Add(-ago.Abs()), nil
-	}
-	dated := strings.NewReplacer("today", now.Format(time.DateOnly), "yesterday", now.AddDate(0, 0, -1).Format(time.DateOnly)).Replace(text)
-	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", time.DateOnly} {
-		if t, err := time.ParseInLocation(layout, dated, now.Location()); err == nil {
-			return t, nil
-		}
-	}
-	return time.Time{}, usagef("--%s %q is not a time; write it like %q, like \"yesterday 17:00\", or like 2h for two hours ago",
-		flag, text, now.Format(time.DateTime))
 }
 
 func restoreFiles(c *urfave.Context, m *member, args []string) error {

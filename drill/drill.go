@@ -61,7 +61,7 @@ type Leg struct {
 	From      string         `json:"from"`
 	To        string         `json:"to"`
 	OutageMs  int64          `json:"outage_ms"`  // longest time without an acknowledged write
-	StandbyMs int64          `json:"standby_ms"` // waitFor From could have taken over again
+	StandbyMs int64          `json:"standby_ms"` // until From could have taken over again
 	Record    history.Change `json:"record"`
 }
 
