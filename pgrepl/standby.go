@@ -38,8 +38,10 @@ func timelineOf(hex string) wal.Timeline {
 // The error wraps:
 //
 //   - ErrNotRunning without a server. The setting applies at the next start.
-//   - ErrNotRunning if the standby has the history of an aborted promotion, or a torn record (see
-//     torn.go). Follow stops it; call Follow again when it runs.
+//   - ErrNotRunning if the standby has a torn record (see torn.go). Follow stops it, and the
+//     setting applies at the next start. That server may need WAL in order to start; see stall.go.
+//   - ErrNotRunning if the standby has the history of an aborted promotion. Follow stops it; call
+//     Follow again when it runs.
 //   - ErrStarting if the server is starting. It still picks up the setting.
 //   - ErrNotStandby on a primary. Nothing is changed.
 func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
@@ -51,11 +53,12 @@ func (r *Replication) Follow(ctx context.Context, up Upstream) (err error) {
 	if err := r.forgetUnreached(ctx, up); err != nil {
 		return err
 	}
-	if err := r.eraseTornRecord(ctx, up); err != nil {
-		return err
+	stopped := r.eraseTornRecord(ctx, up)
+	if stopped != nil && !errors.Is(stopped, ErrNotRunning) {
+		return stopped
 	}
 	r.followed.Store(&up)
-	return r.settings.apply(ctx, func(d *dynamic) { r.cfg.setUpstream(d, up) })
+	return cmp.Or(stopped, r.settings.apply(ctx, func(d *dynamic) { r.cfg.setUpstream(d, up) }))
 }
 
 func detach(d *dynamic) { d.conninfo, d.slot = "", "" }

@@ -77,10 +77,10 @@ func TestTornRecordAtTheEndOfASegment(t *testing.T) {
 		err := follow(n, up)
 		if errors.Is(err, pgrepl.ErrNotRunning) {
 			n.Stop(t)
-			n.boot(t)
-			err = follow(n, up)
+			n.boot(t) // without another Follow: during a large batch, it would not report its position
+		} else {
+			must(t, err)
 		}
-		must(t, err)
 		waitFor(t, n.name+" is on the new timeline", func() bool {
 			at := n.Monitor.Observe(ctx).Position
 			return at.Timeline == fork.Timeline && at.LSN > fork.LSN
