@@ -93,7 +93,10 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 	if err != nil {
 		return cluster.Unknown
 	}
-	return cluster.TriOf(!t.descendsFrom(db.Position, history))
+	// The active node's WAL may have ended in a torn record, which it has dropped at the fork.
+	replayed := wal.Position{Timeline: db.Position.Timeline, LSN: db.Replayed}
+	isTorn := o.View.Elected.Epoch == active.Epoch && o.View.Elected.Follows(db.Position, history) && t.descendsFrom(replayed, history)
+	return cluster.TriOf(!t.descendsFrom(db.Position, history) && !isTorn)
 }
 
 // isAncestorOfActive reports whether this node's WAL is known to lead to the active node's. Unless

@@ -92,6 +92,7 @@ type fakePG struct {
 	resend                  time.Duration // how long each new connection repeats the start of a segment
 	resentAt                time.Time
 	overflowedAt            int          // after a start, it accepts no sessions until it has more records than this
+	inBatch                 bool         // the next start sets overflowedAt
 	skip                    wal.Timeline // the next promotion skips this many timelines
 }
 
@@ -155,6 +156,9 @@ func (p *fakePG) start() {
 	p.walsenders, p.quorum = p.setting, p.setting
 	if p.damagedAt > 0 {
 		p.wal, p.damagedAt = p.wal[:p.damagedAt:p.damagedAt], 0
+	}
+	if p.inBatch {
+		p.overflowedAt, p.inBatch = len(p.wal), false
 	}
 	p.restartReplay()
 	p.h.w.flow()

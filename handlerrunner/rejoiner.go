@@ -209,7 +209,7 @@ func timelinesAfter(fork wal.LSN, timelines []wal.Timeline, history wal.History,
 }
 
 // restartDetached starts the stopped server without an upstream, and waits until it answers. It
-// gets one when its position has been checked.
+// gets one when its position has been checked. A stalled server would never answer.
 func (r *rejoiner) restartDetached(ctx context.Context) error {
 	if _, err := r.db.detach(ctx); err != nil && !errors.Is(err, cluster.ErrNotRunning) {
 		return err
@@ -217,7 +217,13 @@ func (r *rejoiner) restartDetached(ctx context.Context) error {
 	if err := r.db.start(ctx); err != nil {
 		return err
 	}
-	return r.db.waitForStandby(ctx, func() {})
+	ctx, giveUp := context.WithCancelCause(ctx)
+	defer giveUp(nil)
+	return r.db.waitForStandby(ctx, func() {
+		if r.db.cached().Starting && r.db.lastPosition().LSN > 0 { // see stallWatcher.observe
+			giveUp(errors.New("it waits for the end of a large transaction"))
+		}
+	})
 }
 
 // recordRebuilt saves that the data directory is now a copy of source's. The copy is configured to

@@ -181,6 +181,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"recycle":       func(_ *world, h *host, _ []string) error { h.pg.recycled = true; return nil },
 	"kill-at":       func(_ *world, h *host, args []string) error { h.dieAt = args[0]; return nil },
 	"kill-postgres": func(_ *world, h *host, _ []string) error { h.pg.stop(false); return nil },
+	"in-batch":      func(_ *world, h *host, _ []string) error { h.pg.inBatch = true; return nil },
 	"crash-in-batch": func(_ *world, h *host, _ []string) error { // a power cut; see awaitsSnapshot
 		h.cutPower()
 		h.pg.overflowedAt = len(h.pg.wal)
