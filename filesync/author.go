@@ -19,9 +19,10 @@ type downtime struct {
 type termPhase uint8
 
 const (
-	termClosed  termPhase = iota
-	termEnding            // the node no longer serves, but its last writes still count
-	termServing           // the node is active
+	termClosed   termPhase = iota
+	termEnding             // the node no longer serves, but its last writes still count
+	termMinority           // it serves a minority partition, so another node may serve too
+	termServing            // the node is active
 )
 
 // authorOf decides who made the change that a scan has found.
@@ -31,22 +32,23 @@ func authorOf(f finding, phase termPhase, d downtime) replica.Author {
 	gone, present := f.stamp == 0, f.old.State == replica.Present
 	sameData := present && f.old.SameData(f.content)
 	shorter := present && f.content.Kind == replica.File && f.content.Size < f.old.Size
+	overSuccessor, overdue := f.overSuccessor && phase != termServing, f.overdue && phase == termEnding
 	switch {
 	case phase == termClosed:
 		return replica.Stranger
 	case f.ignored: // a new ignore pattern deletes nothing
 		return replica.Stranger
-	case phase == termEnding && (f.overSuccessor || f.overdue) && (gone || sameData):
+	case (overSuccessor || overdue) && (gone || sameData):
 		return replica.Stranger // the version stays, because this may be its only copy
 	case d.origin == currentCopy && (gone || sameData || shorter && !recent): // an incomplete copy
 		return replica.Stranger
 	case d.origin == oldCopy && f.old.State != replica.Absent && !recent:
 		return replica.Stranger
-	case d.origin == lostIndex && d.promoted && phase == termServing && !recent:
+	case d.origin == lostIndex && d.promoted && phase != termEnding && !recent:
 		return replica.Stranger // the node had this file before its promotion, so it may be stale
-	case phase == termEnding && f.overSuccessor:
+	case overSuccessor:
 		return replica.Latecomer
-	case d.origin == oldCopy, d.promoted, d.crashed, phase == termEnding && f.overdue:
+	case d.origin == oldCopy, d.promoted, d.crashed, overdue:
 		return replica.Either
 	}
 	return replica.Application

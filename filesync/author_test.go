@@ -51,6 +51,10 @@ func TestAuthorOf(t *testing.T) {
 		"successor's: touched":      {overSuccessor(touched), termEnding, downtime{}, replica.Stranger},
 		"successor's: serves again": {overSuccessor(edited), termServing, downtime{}, replica.Application},
 
+		"majority's: edited":  {overSuccessor(edited), termMinority, downtime{}, replica.Latecomer},
+		"majority's: removed": {overSuccessor(gone), termMinority, downtime{}, replica.Stranger},
+		"minority's: removed": {gone, termMinority, downtime{}, replica.Application},
+
 		"moved: missing":        {gone, termServing, moved, replica.Stranger},
 		"moved: same data":      {file("old", after, after), termServing, moved, replica.Stranger},
 		"moved: cut short":      {file("o", before, before), termServing, moved, replica.Stranger},

@@ -224,9 +224,9 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	var entries []*replica.Entry
 	touched := map[string]bool{}
 	term := p.engine.opts.Term()
-	ending := p.terms.phase(term) == termEnding && !term.Promoting
+	mayBeReplaced := term.Minority || p.terms.phase(term) == termEnding && !term.Promoting
 	for _, j := range jobs {
-		if ending && j.Action == replica.Follow {
+		if mayBeReplaced && j.Action == replica.Follow {
 			j.New.AfterTerm = term.ID
 		}
 	}

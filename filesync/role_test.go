@@ -132,3 +132,37 @@ func TestAServingNodeConfirmsRemovalsWithoutTheLock(t *testing.T) {
 	a.sendTo(b)
 	allHave(t, map[string]string{"y": "1"}, a, b)
 }
+
+// Files flow as soon as a partition heals, and the minority is fenced only a moment later. Its
+// application knows nothing of the majority's files, and may use the same names.
+func TestAMinoritysWriteConflictsWithTheMajoritysFile(t *testing.T) {
+	st, a, b := pair(t)
+	b.stop()
+	a.write("41", "majority")
+	a.write("42", "majority")
+	a.write("43", "majority")
+	var term atomic.Value
+	term.Store(cluster.Term{ID: "minority", Serving: true, Minority: true, Undecided: true, Epoch: 1})
+	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+	b.opts.LateWrites = time.Minute
+	b.run()
+	a.sendTo(b)
+
+	b.write("41", "upload")
+	must(t, os.Remove(b.path("42")))
+	b.sendTo()
+	b.write("42", "second upload")
+	b.sendTo()
+	term.Store(cluster.Term{ID: "minority", Undecided: true, Epoch: 1})
+	b.write("43", "late upload")
+	b.sendTo(a)
+	for _, name := range []string{"41", "42", "43"} {
+		if got := a.read(name); got != "majority" {
+			t.Fatalf("the majority's file %s now reads %q", name, got)
+		}
+	}
+	term.Store(cluster.Term{ID: "minority", Epoch: 1})
+	st.activate("a", 1)
+	kept := map[string]string{"41": "majority", "42": "majority", "43": "majority"}
+	allHave(t, withConflictCopies(t, kept, a, "upload", "second upload", "late upload"), a, b)
+}

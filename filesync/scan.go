@@ -46,7 +46,7 @@ type finding struct {
 	unknown replica.UnknownNames // of the content's owner
 	info    tree.Info
 
-	overSuccessor bool // old came from another node after this node's term
+	overSuccessor bool // old came from another node after this node's term, or in a minority
 	overdue       bool // see isOverdue
 }
 

@@ -64,7 +64,7 @@ func (s *session) noteStrays() {
 	}
 	// The application may have removed some. After a hand-over, an operator has moved them aside.
 	var outdated []stray
-	if s.lastSearch.root == info.ID && phase == termServing {
+	if s.lastSearch.root == info.ID && phase >= termMinority {
 		outdated = s.lastSearch.found
 	}
 	s.lastSearch = straySearch{info.ID, s.findStrays(root, since)}

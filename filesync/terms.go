@@ -183,6 +183,8 @@ func (t *terms) noteFault() error {
 
 func (t *terms) phase(term cluster.Term) termPhase {
 	switch {
+	case term.Minority:
+		return termMinority
 	case term.Serving:
 		return termServing
 	case term.ID != t.get().Closed:
