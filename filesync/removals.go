@@ -3,6 +3,7 @@ package filesync
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/filesync/replica"
@@ -84,13 +85,13 @@ func (s *session) judgeRemovals(ctx context.Context, unjudged []*replica.Entry) 
 // waitUntilJudged returns when these removals are confirmed or held, or this node can
 // no longer confirm them. It does not hurry the judgement, or frequent waits would let a mass
 // removal through in parts. Nor does it wait during a hold, which takes in all later removals.
+// It overwrites the slice.
 func (f *folder) waitUntilJudged(ctx context.Context, unjudged []*replica.Entry) error {
 	var problem error
 	err := f.engine.changed.waitFor(ctx, func() (done bool) {
 		f.with(func(r *replica.Replica) {
-			for len(unjudged) > 0 && r.Get(unjudged[0].Name).State != replica.Removing {
-				unjudged = unjudged[1:]
-			}
+			// Look at all names each time: one that is done may soon be created and removed again.
+			unjudged = slices.DeleteFunc(unjudged, func(e *replica.Entry) bool { return r.Get(e.Name).State != replica.Removing })
 			problem = f.problem
 			done = problem != nil || len(unjudged) == 0 || r.Held() > 0 || !r.IsActive()
 		})

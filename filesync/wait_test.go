@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -147,4 +148,27 @@ func TestAnApplicationsWaitDoesNotDescribeTheLag(t *testing.T) {
 			t.Errorf("strict %t: got %v", strict, err)
 		}
 	}
+}
+
+// In a cache, some name has just been removed again at any moment.
+func TestAWaitIgnoresTheNextRemovalOfAName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &folder{engine: &Engine{}, replica: replica.New(replica.Config{Node: "a"})}
+		f.replica.SetActive("a")
+		put := func(name string, states ...replica.State) {
+			for _, state := range states {
+				f.update(func(r *replica.Replica) { r.Put(&replica.Entry{Name: name, State: state}, time.Now()) })
+				synctest.Wait()
+			}
+		}
+		put("x", replica.Present, replica.Removing)
+		put("y", replica.Present, replica.Removing)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		unjudged, done := f.unjudged(), make(chan error)
+		go func() { done <- f.waitUntilJudged(ctx, unjudged) }()
+		put("y", replica.Deleted, replica.Present, replica.Removing)
+		put("x", replica.Deleted)
+		must(t, <-done)
+	})
 }
