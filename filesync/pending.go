@@ -13,14 +13,18 @@ import (
 // A standby may crash after it has replaced a file, and before the index has the new entry. The
 // file would then pass for a local change, and be reverted, although a wait may have relied on this
 // copy alone. So the index stores the new entry as pending before the rename.
+//
+// While the node's term is open, that goes for new names too. Such a file would pass for an upload,
+// and come back if the active node has removed it meanwhile.
 
 // pendingKey names the bucket of the pending entries. The next save removes it.
 var pendingKey = []byte("pending")
 
-// notePending stores the entries of the jobs that overwrite a name. The caller holds writing.
-func (s *session) notePending(jobs []*job) error {
+// notePending stores the entries of the jobs that need it. The caller holds writing.
+func (s *session) notePending(jobs []*job, phase termPhase) error {
 	jobs = slices.DeleteFunc(slices.Clone(jobs), func(j *job) bool {
-		return j.err != nil || j.Action != replica.Follow || j.Old.State != replica.Present || j.temp == "" || j.New.IsDir()
+		isHarmless := j.Old.State != replica.Present && phase == termClosed
+		return j.err != nil || j.Action != replica.Follow || isHarmless || j.temp == "" || j.New.IsDir()
 	})
 	if len(jobs) == 0 {
 		return nil

@@ -74,3 +74,27 @@ func TestALinkKeepsItsVersionInACrashDuringItsReplacement(t *testing.T) {
 		t.Errorf("b has the version %v, want %v", got.Version, want.Version)
 	}
 }
+
+// The term of a is still open, so a file without an entry would pass for a late upload.
+func TestACrashOfAFormerActiveNodeBringsNoRemovedFileBack(t *testing.T) {
+	st, a, b := pair(t)
+	a.stop()
+	a.opts.LateWrites = time.Hour
+	a.run()
+	a.write("other", "stays")
+	a.sendTo(b)
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	a.crashWhileTaking(b, "doc", "secret", func() { b.write("doc", "secret") })
+
+	b.run()
+	b.sendTo()
+	must(t, os.Remove(b.path("doc")))
+	b.sendTo()
+	a.boot()
+	a.run()
+	b.sendTo(a)
+	if onA, onB := a.contents(), b.contents(); len(onA) != 1 || len(onB) != 1 {
+		t.Errorf("after the removal, a has %q, and b has %q", onA, onB)
+	}
+}

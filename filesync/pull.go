@@ -224,13 +224,14 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	var entries []*replica.Entry
 	touched := map[string]bool{}
 	term := p.engine.opts.Term()
-	mayBeReplaced := term.Minority || p.terms.phase(term) == termEnding && !term.Promoting
+	phase := p.terms.phase(term)
+	mayBeReplaced := phase == termMinority || phase == termEnding && !term.Promoting
 	for _, j := range jobs {
 		if mayBeReplaced && j.Action == replica.Follow {
 			j.New.AfterTerm = term.ID
 		}
 	}
-	if err := p.notePending(jobs); err != nil {
+	if err := p.notePending(jobs, phase); err != nil {
 		return err
 	}
 	for _, j := range jobs {
