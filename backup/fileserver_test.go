@@ -1,12 +1,19 @@
 package backup
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -41,5 +48,54 @@ func TestLinksInTheRepositoryDoNotReachTheDatabase(t *testing.T) {
 	}
 	if _, err := os.Stat(filepath.Join(db.Local.DataDir, "global/pg_control")); err != nil {
 		t.Error(err)
+	}
+}
+
+// pgBackRest ends a backup by copying its manifest inside the repository, and does not encrypt that
+// copy again. A link in place of the source would give away its environment, which has the key.
+func TestLinksInTheRepositoryDoNotRevealTheKey(t *testing.T) {
+	t.Parallel()
+	r := newRepository(t, pgtest.Dir(t), "127.71.5.133")
+	ctx, cancel := context.WithCancel(t.Context())
+	var dir string
+	var once sync.Once
+	var attack sync.WaitGroup
+	err := r.Database.Backup(ctx, true, "a", nil, func(string) {
+		once.Do(func() {
+			dirs, _ := filepath.Glob(filepath.Join(r.Database.Path, "backup/understudy/*F"))
+			dir = strings.Join(dirs, "")
+			swap := linkWhenOpened(t, filepath.Join(dir, "backup.manifest.copy.pgbackrest.tmp"), "/proc/self/environ")
+			attack.Go(func() { swap(ctx) })
+		})
+	})
+	cancel()
+	attack.Wait()
+	if !strings.Contains(fmt.Sprint(err), "Permission denied") {
+		t.Errorf("got %v, want a refusal; does this kernel have Landlock?", err)
+	}
+	if copied, _ := os.ReadFile(filepath.Join(dir, "backup.manifest")); strings.Contains(string(copied), r.Database.Key) {
+		t.Error("the repository holds the key")
+	}
+}
+
+// linkWhenOpened creates a file with a lease, which holds up a writer. swap waits for that writer,
+// replaces the file with a link, and lets the writer continue.
+func linkWhenOpened(t *testing.T, file, target string) (swap func(context.Context)) {
+	f, err := os.OpenFile(file, os.O_CREATE|os.O_RDONLY, 0o600)
+	if err == nil {
+		_, err = unix.FcntlInt(f.Fd(), unix.F_SETLEASE, unix.F_RDLCK)
+	}
+	if err := errors.Join(err, f.Chmod(0o666)); err != nil {
+		t.Error(err)
+	}
+	return func(ctx context.Context) {
+		defer f.Close()
+		err := wait.Until(ctx, 5*time.Millisecond, func() (bool, error) {
+			lease, err := unix.FcntlInt(f.Fd(), unix.F_GETLEASE, 0)
+			return lease == unix.F_UNLCK, err
+		})
+		if err := errors.Join(err, os.Remove(file), os.Symlink(target, file)); err != nil {
+			t.Error(err)
+		}
 	}
 }

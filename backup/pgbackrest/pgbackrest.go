@@ -192,6 +192,9 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 		op.Argv = append(op.Argv, "--backup-standby", "--pg2-host="+primary.Name, "--pg2-path="+primary.DataDir, "--cmd-ssh="+primary.Tunnel)
 		op.Env = primary.Env
 	}
+	if r.S3 == nil {
+		op.Readable = r.Local.readable(primary)
+	}
 	err := r.write(ctx, op)
 	if err != nil && refusedLabel.MatchString(err.Error()) { // the later label may be a deleted backup's
 		if trimErr := r.trimHistory(ctx); trimErr != nil {
@@ -203,6 +206,34 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 		return explainLabel(err)
 	}
 	return nil
+}
+
+// hostFiles are what pgBackRest needs to start, to date a backup and to name owners.
+var hostFiles = []string{Program, "/lib", "/lib64", "/usr/lib", "/usr/share", "/etc/ld.so.cache", "/etc/localtime",
+	"/etc/nsswitch.conf", "/etc/passwd", "/etc/group", "/etc/ssl/openssl.cnf"}
+
+// readable returns all that a backup may read outside the repository. pgBackRest copies a backup's
+// manifest as it is, and follows a link in its place. That would put any file into the repository
+// in plain text, also pgBackRest's own environment with the key.
+func (s Server) readable(primary *Primary) (all []string) {
+	paths := append([]string{s.DataDir}, hostFiles...)
+	if primary != nil {
+		paths = append(paths, primary.Tunnel)
+	}
+	for _, dir := range []string{s.DataDir, filepath.Join(s.DataDir, "pg_tblspc"), filepath.Join(s.DataDir, "base")} {
+		entries, _ := os.ReadDir(dir) // pgBackRest reports an error
+		for _, e := range entries {
+			if e.Type() == fs.ModeSymlink { // a backup includes its target
+				paths = append(paths, filepath.Join(dir, e.Name()))
+			}
+		}
+	}
+	for _, path := range paths {
+		if target, err := filepath.EvalSymlinks(path); err == nil {
+			all = append(all, target)
+		}
+	}
+	return all
 }
 
 // Restore writes a base backup into an empty directory, and checks the checksum of every file. The

@@ -253,7 +253,8 @@ type Op struct {
 	// a file into another directory.
 	Readable []string
 	// If Writable is not nil, the program can write, create and remove files only below these
-	// directories. That needs Landlock too. Only the parents of a directory may be links.
+	// directories. That needs Landlock too. Only the parents of a directory may be links. Readable
+	// need not repeat these directories.
 	Writable []string
 }
 
@@ -316,15 +317,8 @@ func (r Runner) run(ctx context.Context, op Op) (string, error) {
 	cmd.SysProcAttr = r.Attr()
 	cmd.SysProcAttr.AmbientCaps = permitted(op.Capabilities)
 	_ = unix.Prctl(unix.PR_CAP_AMBIENT, unix.PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) // of this thread, which forks
-	if op.Readable != nil {
-		if err := restrictReads(append([]string{os.DevNull}, op.Readable...)); err != nil {
-			return "", &Error{Label: op.Label, Err: fmt.Errorf("restrict its reads: %w", err)}
-		}
-	}
-	if op.Writable != nil {
-		if err := r.restrictWrites(ctx, op.Writable); err != nil {
-			return "", &Error{Label: op.Label, Err: fmt.Errorf("restrict its writes: %w", err)}
-		}
+	if err := r.confine(ctx, op); err != nil {
+		return "", &Error{Label: op.Label, Err: fmt.Errorf("restrict its access to files: %w", err)}
 	}
 	cmd.WaitDelay = stopGrace
 	if err := cmd.Start(); err != nil {

@@ -21,22 +21,26 @@ func HasLandlock() bool {
 const changes = unix.LANDLOCK_ACCESS_FS_WRITE_FILE | unix.LANDLOCK_ACCESS_FS_REMOVE_DIR | unix.LANDLOCK_ACCESS_FS_REMOVE_FILE |
 	unix.LANDLOCK_ACCESS_FS_MAKE_DIR | unix.LANDLOCK_ACCESS_FS_MAKE_REG | unix.LANDLOCK_ACCESS_FS_MAKE_SYM
 
-// restrictReads applies Op.Readable to the locked thread.
-func restrictReads(paths []string) error {
-	return restrict(unix.LANDLOCK_ACCESS_FS_READ_FILE, func(ruleset uintptr) error {
-		for _, path := range paths {
+// confine applies Op.Readable and Op.Writable to the locked thread.
+func (r Runner) confine(ctx context.Context, op Op) error {
+	var rights uint64
+	var readable []string
+	if op.Readable != nil {
+		rights, readable = unix.LANDLOCK_ACCESS_FS_READ_FILE, append([]string{os.DevNull}, op.Readable...)
+	}
+	if op.Writable != nil {
+		rights |= changes
+	}
+	if rights == 0 {
+		return nil
+	}
+	return restrict(rights, func(ruleset uintptr) error {
+		for _, path := range readable {
 			if err := allowReads(ruleset, path); err != nil {
 				return fmt.Errorf("%s: %w", path, err)
 			}
 		}
-		return nil
-	})
-}
-
-// restrictWrites applies Op.Writable to the locked thread.
-func (r Runner) restrictWrites(ctx context.Context, dirs []string) error {
-	return restrict(changes, func(ruleset uintptr) error {
-		for _, dir := range dirs {
+		for _, dir := range op.Writable {
 			f, err := r.openDir(ctx, dir)
 			if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
 				continue // the program reports it, if it needs the path
@@ -44,7 +48,7 @@ func (r Runner) restrictWrites(ctx context.Context, dirs []string) error {
 			if err != nil {
 				return err
 			}
-			if err := errors.Join(allow(ruleset, f, changes), f.Close()); err != nil {
+			if err := errors.Join(allow(ruleset, f, rights), f.Close()); err != nil {
 				return fmt.Errorf("%s: %w", dir, err)
 			}
 		}
