@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -393,6 +394,17 @@ func TestAnswersAboutJobsAreLimited(t *testing.T) {
 	}
 	if _, err := client.JobOffer(t.Context(), node); err == nil || !strings.Contains(err.Error(), "longer than 1 MiB") {
 		t.Errorf("an offer: got %v, want a refusal", err)
+	}
+
+	// The job's user controls the local executor.
+	socket := filepath.Join(t.TempDir(), "executor")
+	l, err := net.Listen("unix", socket)
+	check(t, err)
+	go func() { _ = server.Config.Serve(l) }()
+	defer l.Close()
+	_, err = api.NewExecutorClient(socket).Execute(t.Context(), jobs.Order{})
+	if err == nil || !strings.Contains(err.Error(), "longer than 5 MiB") {
+		t.Errorf("an executor: got %v, want a refusal", err)
 	}
 }
 

@@ -174,9 +174,9 @@ func NewExecutorClient(socket string) *Client {
 	return c
 }
 
-// Execute gives an order to a local executor.
+// Execute gives an order to a local executor. The path selects the limit of the answer.
 func (c *Client) Execute(ctx context.Context, o jobs.Order) (r jobs.Reply, err error) {
-	err = c.do(ctx, http.MethodPost, "https://executor/", "the executor", o, &r)
+	err = c.do(ctx, http.MethodPost, "https://executor/api/v1/jobs/attempt", "the executor", o, &r)
 	return r, err
 }
 
