@@ -59,6 +59,7 @@ func TestPolkitRule(t *testing.T) {
 		`(?s)"notes-web.service": \[\s*"start",\s*"stop",\s*"kill",\s*"reset-failed"\s*\]`, `(?s)"understudy-consul-watcher.service": \[\s*"stop"\s*\]`, `(?s)"postgresql@15-main.service": \[`,
 		`(?s)"understudy-monitor.service": \[\s*"stop",\s*"reset-failed"\s*\]`,
 		`if \(/transient/.test\(action.lookup\("polkit.message"\)\)\)\s*return polkit.Result.NO;`,
+		`if \(action.id !== "org.freedesktop.systemd1.manage-units"\)\s*return polkit.Result.NO;`,
 	} {
 		if !regexp.MustCompile(want).MatchString(rule) {
 			t.Errorf("%s is missing:\n%s", want, rule)

@@ -7,8 +7,8 @@ import (
 
 // PolkitRule returns a polkit rule that lets the user understudy start, stop, kill and reset the
 // given units. The user may also stop understudy's own units, which a removed node does, and start
-// Consul, after a renewal or to leave Raft. The rule denies every other use of manage-units. Unit
-// names must include their suffix, such as ".service".
+// Consul, after a renewal or to leave Raft. The rule denies every other action, except the delay of
+// a shutdown. Unit names must include their suffix, such as ".service".
 //
 // The user may stop and kill the units in stopOnly, and reload and restart those in configured, if
 // they run.
@@ -38,8 +38,11 @@ func PolkitRule(units, stopOnly, configured []string) (string, error) {
 const rule = `// Written by "understudy install-permissions" whenever handler-runner starts; changes are lost.
 // The units are those of understudy.yaml.
 polkit.addRule(function(action, subject) {
-  if (action.id !== "org.freedesktop.systemd1.manage-units" || subject.user !== "understudy")
+  if (subject.user !== "understudy" || action.id === "org.freedesktop.login1.inhibit-delay-shutdown")
     return polkit.Result.NOT_HANDLED;
+  // By default any user may turn on lingering, which starts processes outside of the sandboxes.
+  if (action.id !== "org.freedesktop.systemd1.manage-units")
+    return polkit.Result.NO;
   // A transient unit runs its caller's command as root. systemd 257 asks for it with the verb
   // "start" and a name that the caller chooses. Only the message, never translated here, differs.
   if (/transient/.test(action.lookup("polkit.message")))
