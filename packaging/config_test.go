@@ -67,7 +67,7 @@ func (h *host) config(l *lab.Lab, deb string) {
 	h.waitFor("{ understudy config status || true; } | grep 'delta .* proxy.service has failed'")
 
 	h.is("the sandbox", runner.do(`pid=$(systemctl show --property=MainPID --value understudy-config-helper)
-for file in /etc/app/x /etc/shadow /etc/understudy/understudy.yaml /etc/cron.d/x /usr/bin/x; do
+for file in /etc/app/x /etc/shadow /etc/understudy/understudy.yaml /etc/cron.d/x /usr/bin/x /run/systemd/system/x /dev/shm/x; do
 	nsenter --target $pid --mount touch $file 2>/dev/null && echo $file
 done
 test "$(readlink /proc/$pid/ns/net)" != "$(readlink /proc/1/ns/net)"

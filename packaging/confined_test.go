@@ -42,6 +42,18 @@ func TestBackupRunnerDumpsNoCore(t *testing.T) {
 	}
 }
 
+// ProtectSystem=strict leaves /run writable in our sandboxes. A daemon that overrides permissions
+// could add a drop-in there, also through /proc/PID/root of another process of its user. Consul
+// could replace PostgreSQL's socket.
+func TestRunIsReadOnly(t *testing.T) {
+	for file, text := range readAll(t, "systemd/*.service") {
+		couldWrite := strings.Contains(text, "\nGroup=understudy\n")
+		if couldWrite && !strings.Contains(text, "\nReadOnlyPaths=/run -/dev/shm\n") {
+			t.Errorf("%s can write to /run or /dev/shm", file)
+		}
+	}
+}
+
 // systemd skips a unit whose condition fails at a boot, and never starts it later.
 func TestConsulWaitsForTheDiskOfItsCondition(t *testing.T) {
 	if text, err := Unit("understudy-consul.service"); err != nil || !strings.Contains(text, "\nRequiresMountsFor=/var/lib/understudy\n") {
