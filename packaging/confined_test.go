@@ -54,6 +54,16 @@ func TestRunIsReadOnly(t *testing.T) {
 	}
 }
 
+// A daemon could put a key for ssh into its home, and log in outside its sandbox. sshd forwards
+// ports and sockets even for a user without a shell.
+func TestDaemonsHaveNoHome(t *testing.T) {
+	for file, text := range readAll(t, "sysusers.d/*") {
+		if line := regexp.MustCompile(`(?m)^u .* /.*$`).FindString(text); line != "" {
+			t.Errorf("%s: %s", file, line)
+		}
+	}
+}
+
 // systemd skips a unit whose condition fails at a boot, and never starts it later.
 func TestConsulWaitsForTheDiskOfItsCondition(t *testing.T) {
 	if text, err := Unit("understudy-consul.service"); err != nil || !strings.Contains(text, "\nRequiresMountsFor=/var/lib/understudy\n") {
