@@ -62,3 +62,13 @@ func TestRestoreLeavesATablespaceAlone(t *testing.T) {
 		t.Errorf("want only the first row:\n%s", &table)
 	}
 }
+
+// Landlock limits what a backup reads. A tablespace is behind a link, outside the data directory.
+func TestBackupIncludesATablespace(t *testing.T) {
+	t.Parallel()
+	n, space := newActiveNode(t, "127.71.5.134"), pgtest.Dir(t)
+	n.db.Own(t, space)
+	n.execute(t, "create tablespace big location '"+space+"'")
+	n.execute(t, "create table orders tablespace big as select 1 as id")
+	must(t, n.repo.Database.Backup(t.Context(), true, "a", nil, func(string) {}))
+}
