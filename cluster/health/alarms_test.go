@@ -117,6 +117,11 @@ var alarmCases = []struct {
 	{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ClosedPorts = []string{"10.0.0.3:8009"} }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.UnitsRefused = true }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Failing["postgres-port"] = "does not accept connections" }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Failing["postgres-answer"] = "does not answer a query" }},
+	{"warning replication b", func(_ *Snapshot, _, b *Node) { // as during a clone
+		b.Report.Streaming, b.Failing["postgres-port"] = false, "does not accept connections"
+	}},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disabled = []string{"understudy-consul.service"} }},
 	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},

@@ -37,9 +37,7 @@ func healthy() Snapshot {
 
 func TestEveryCheckRaisesAnAlarm(t *testing.T) {
 	exempt := map[cluster.Check]string{
-		cluster.CheckPort:   "the node's report raises no-active or replication",
-		cluster.CheckAnswer: "the node's report raises no-active or replication",
-		cluster.CheckRole:   "the node's report raises no-active or replication",
+		cluster.CheckRole: "the node's report raises no-active or replication",
 	}
 	for check := range cluster.Checks() {
 		s := healthy()

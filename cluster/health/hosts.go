@@ -138,6 +138,12 @@ func (j *judge) daemons(n Node) {
 		j.add(Daemon, n.Name, Warning, "Check the firewalls between these hosts; see docs/reference/ports.md.",
 			"%s cannot open new connections to %s, so the next failover may fail", n.Name, strings.Join(closed, ", ")).addCauses("ports")
 	}
+	for _, check := range []cluster.Check{cluster.CheckPort, cluster.CheckAnswer} { // it needs both to take the lock
+		if output, fails := n.Failure(check); fails && n.Report.Role() == cluster.RoleStandby && !j.IsStale() {
+			j.add(Daemon, n.Name, Warning, "See PostgreSQL's log there. Check that the firewall lets that host connect to its own address.",
+				"%s streams, but cannot take over: its PostgreSQL %s", n.Name, output).addCauses(string(check))
+		}
+	}
 	if n.Report.Vitals.UnitsRefused {
 		j.add(Daemon, n.Name, Warning, "Run 'understudy install-permissions' there, and see 'systemctl status polkit'. "+
 			"Make configuration management keep /etc/polkit-1/rules.d/50-understudy.rules.",
