@@ -124,7 +124,7 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 			fewerSince[n.Name] = cmp.Or(w.fewerSince[n.Name], now)
 		}
 		switch {
-		case missesVoter, now.Sub(w.unusable[n.Name]) < avoidFor:
+		case missesVoter, now.Sub(w.unusable[n.Name]) < avoidFor, w.isLossy(now, n.Name):
 		case n.Kind == cluster.Witness:
 			l.witnesses = append(l.witnesses, n.Name)
 			if len(w.reaches[n.Name]) > 1+len(answering) && w.isManager() {
@@ -154,12 +154,13 @@ func (w *watcher) isManager() bool {
 	return slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool { return n.Name == w.Node && n.Kind == cluster.Manager })
 }
 
-// mayTransfer reports whether this node has a reason to move the Raft leader, depending on where
-// that is.
+// mayTransfer reports whether this node has a reason to move or replace the Raft leader, depending
+// on where that is.
 func (w *watcher) mayTransfer() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.active.self || w.active.peer || len(w.fewerSince) > 0
+	isLossy := func(n cluster.Node) bool { return w.isLossy(time.Now(), n.Name) }
+	return w.active.self || w.active.peer || len(w.fewerSince) > 0 || slices.ContainsFunc(w.members.Voters, isLossy)
 }
 
 func latest(a, b time.Time) time.Time {

@@ -145,3 +145,27 @@ func TestRaftLeaderYieldsToAWitnessWithMoreLinks(t *testing.T) {
 		n.wantTransfers(t, time.Hour, "node3")
 	})
 }
+
+// Probes of the witness node3 keep timing out, as on a link that loses packets. As Consul's leader
+// it would cost the active node its lease. If all probes of node1 do, its own link is the bad one.
+func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
+	for name, lossy := range map[string][]string{"the witness": {"node3"}, "this node": {"node2", "node3"}} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b, v := healthyTrio(t), trio()
+				n, witness := b.network, v.Nodes["node3"]
+				witness.Kind = cluster.Witness
+				v.Nodes["node3"], n.leader = witness, "node2"
+				defer b.run()()
+				b.views <- v
+				n.lapse(3, lossy...)
+				n.change(func() { n.leader = "node1" })
+				if len(lossy) == 1 {
+					n.wantTransfers(t, 30*time.Second)
+					time.Sleep(30 * time.Second)
+				}
+				n.wantTransfers(t, 10*time.Second, "node3")
+			})
+		})
+	}
+}

@@ -1,11 +1,13 @@
 package watcher
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -42,6 +44,33 @@ func (f failing) unusable(o cluster.Options) string {
 	return f.leader
 }
 
+// lapses has the last three times at which a voter stopped answering probes, the oldest first.
+type lapses [3]time.Time
+
+// lossyWithin is the time within which three lapses mean that a link loses packets.
+const lossyWithin = time.Minute
+
+func (l lapses) next(now time.Time) lapses { return lapses{l[1], l[2], now} }
+
+// isLossy reports whether a voter keeps falling silent, while another one answers steadily. Without
+// such a peer, the fault may be on this host. The caller holds w.mu.
+func (w *watcher) isLossy(now time.Time, voter string) bool {
+	hasLapsed := func(name string) bool { return now.Sub(w.lapses[name][0]) < lossyWithin }
+	return hasLapsed(voter) && slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool {
+		return w.contacts[n.Name].Result == connectivity.ProbeAnswered && !hasLapsed(n.Name)
+	})
+}
+
+// badLeader returns the leader if it answers no read, or if its link loses packets. Many reads
+// still pass such a link, but leases expire and promotions fail. The caller holds w.mu.
+func (w *watcher) badLeader(now time.Time) string {
+	var lossy string
+	if w.isLossy(now, w.raft.node) {
+		lossy = w.raft.node
+	}
+	return cmp.Or(w.failing.unusable(w.members.Options), lossy)
+}
+
 // tryLeader finds out whether this voter can use Consul's leader. Raft's heartbeats do not prove
 // that: they are small, and travel on connections that the leader opens. So they pass an inbound
 // firewall, and a link that loses large packets.
@@ -59,9 +88,9 @@ func (w *watcher) tryLeader(ctx context.Context) {
 				leader = n.Name
 			}
 		}
-		if w.planCampaign(time.Now(), leader) { // at once, while that voter is still the leader
+		if bad := w.planCampaign(time.Now(), leader); bad != "" { // at once, while that voter is still the leader
 			err := w.Raft.Campaign(ctx)
-			w.Logger.Warn("most voters get no answers from the Raft leader; asked for an election", "leader", leader, "error", err)
+			w.Logger.Warn("most voters get no answers from the Raft leader; asked for an election", "leader", bad, "error", err)
 		}
 	}
 }
@@ -75,15 +104,15 @@ func shouldCampaign(now time.Time, cannotUse, voters int, campaigns moves) bool 
 	return 2*cannotUse > voters && now.Sub(campaigns.last) >= backoff(campaigns.count)
 }
 
-// planCampaign records a read through Consul's leader; see failing.next. It reports whether to
-// start an election now, and records that too.
-func (w *watcher) planCampaign(now time.Time, leader string) bool {
+// planCampaign records a read through Consul's leader; see failing.next. It returns the leader to
+// replace by an election now, or "", and records that too.
+func (w *watcher) planCampaign(now time.Time, silent string) (leader string) {
 	answering := w.answering(now)
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.failing = w.failing.next(now, leader)
-	if w.failing.unusable(w.members.Options) == "" {
-		return false
+	w.failing = w.failing.next(now, silent)
+	if leader = w.badLeader(now); leader == "" {
+		return ""
 	}
 	w.unusable[leader] = now
 	cannotUse := 1
@@ -93,10 +122,10 @@ func (w *watcher) planCampaign(now time.Time, leader string) bool {
 		}
 	}
 	if !w.isManager() || !shouldCampaign(now, cannotUse, len(w.members.Voters), w.campaigns) {
-		return false
+		return ""
 	}
 	w.campaigns = w.campaigns.next(now, w.Node)
-	return true
+	return leader
 }
 
 // unusableLeader returns the value of cluster.VerdictReport.UnusableLeader.
@@ -106,5 +135,5 @@ func (w *watcher) unusableLeader() string {
 	if w.raft.has == cluster.No && w.raft.at.Sub(w.raft.from) >= w.members.Options.Stretch(unusableAfter) {
 		return cluster.AnyLeader // it wins no election while the others hear a leader
 	}
-	return w.failing.unusable(w.members.Options)
+	return w.badLeader(time.Now())
 }

@@ -2,6 +2,7 @@ package watcher
 
 import (
 	"errors"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -99,6 +100,44 @@ func TestUnusableLeaderIsKept(t *testing.T) {
 				n, stop := silentLeader(t, c.witness, c.node2Says)
 				defer stop()
 				n.wantCampaigns(t, firstBackoff, 0, 0)
+			})
+		})
+	}
+}
+
+// lapse makes the peers fall silent and answer again, a number of times.
+func (n *network) lapse(times int, peers ...string) {
+	for range times {
+		for _, result := range []error{nil, syscall.EHOSTUNREACH, nil} {
+			for _, peer := range peers {
+				n.change(func() { n.peers[peer] = result })
+			}
+			time.Sleep(2 * probeEvery)
+		}
+	}
+}
+
+// Reads through the leader node3 pass, but its probes keep timing out.
+func TestLeaderOnALossyLinkIsReplaced(t *testing.T) {
+	for name, c := range map[string]struct {
+		lapses    int
+		lossy     []string
+		node2Says string
+		campaigns int
+	}{
+		"both followers see it": {3, []string{"node3"}, "node3", 1},
+		"only twice":            {2, []string{"node3"}, "node3", 0},
+		"only this node":        {3, []string{"node3"}, "", 0},
+		"all peers fall silent": {3, []string{"node2", "node3"}, "node3", 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := healthyTrio(t)
+				n := b.network
+				n.leader, n.cannotUse = "node3", map[string]string{"node2": c.node2Says}
+				defer b.run()()
+				n.lapse(c.lapses, c.lossy...)
+				n.wantCampaigns(t, 3*tryEvery, c.campaigns, c.campaigns)
 			})
 		})
 	}

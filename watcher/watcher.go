@@ -123,6 +123,7 @@ type watcher struct {
 	inFlight map[string]bool
 	contacts map[string]connectivity.Contact
 	reaches  map[string][]string // the voters that each peer says it reaches
+	lapses   map[string]lapses
 	raft     raftSeen
 	outside  map[netip.Addr]outsideSeen
 	gateway  netip.Addr // the last one that was known
@@ -193,6 +194,7 @@ func newWatcher(o Options) *watcher {
 		inFlight: map[string]bool{},
 		contacts: map[string]connectivity.Contact{},
 		reaches:  map[string][]string{},
+		lapses:   map[string]lapses{},
 		outside:  map[netip.Addr]outsideSeen{},
 
 		cannotUse: map[string]string{},
