@@ -244,3 +244,22 @@ func TestAPauseIsNewsDespiteNoFailover(t *testing.T) {
 		t.Errorf("%q is not sent after %q", now.Text, before.Text)
 	}
 }
+
+func TestAlarmSaysOnceWhyAStandbyCannotTakeOver(t *testing.T) {
+	const port, answer = "does not accept connections: connection refused", "does not answer a query: no answer in time"
+	const expired = "TTL expired (last output before timeout follows): "
+	for want, failing := range map[string]map[string]string{
+		"b streams, but cannot take over, because its PostgreSQL " + port:   {"postgres-port": port, "postgres-answer": answer},
+		"b streams, but cannot take over, because its PostgreSQL " + answer: {"postgres-answer": answer},
+		// These results are old. PostgreSQL may have started since.
+		"consul does not work on b":       {"postgres-port": port, cluster.SerfHealth: "Agent not live or unreachable"},
+		"check-runner does not work on b": {"postgres-port": expired + port, "storage": cluster.NoResult},
+	} {
+		s := healthy()
+		s.Nodes[1].Failing = failing
+		got := Alarms(s)
+		if len(got) != 1 || got[0].Text != want || strings.Contains(got[0].Remedy, "firewall") != strings.HasSuffix(want, port) {
+			t.Errorf("got %+v, want %q", got, want)
+		}
+	}
+}

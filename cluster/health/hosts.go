@@ -124,6 +124,8 @@ func (j *judge) daemons(n Node) {
 		down("consul")
 	} else if _, fails := n.Failing[string(cluster.CheckHeartbeat)]; fails || n.lacksResults() {
 		down("check-runner")
+	} else if n.Report.Role() == cluster.RoleStandby && !j.IsStale() {
+		j.standbyChecks(n)
 	}
 	if n.Report.WatcherDown {
 		down("consul-watcher")
@@ -137,12 +139,6 @@ func (j *judge) daemons(n Node) {
 	if closed := limitList(n.Report.Vitals.ClosedPorts); len(closed) > 0 {
 		j.add(Daemon, n.Name, Warning, "Check the firewalls between these hosts; see docs/reference/ports.md.",
 			"%s cannot open new connections to %s, so the next failover may fail", n.Name, strings.Join(closed, ", ")).addCauses("ports")
-	}
-	for _, check := range []cluster.Check{cluster.CheckPort, cluster.CheckAnswer} { // it needs both to take the lock
-		if output, fails := n.Failure(check); fails && n.Report.Role() == cluster.RoleStandby && !j.IsStale() {
-			j.add(Daemon, n.Name, Warning, "See PostgreSQL's log there. Check that the firewall lets that host connect to its own address.",
-				"%s streams, but cannot take over: its PostgreSQL %s", n.Name, output).addCauses(string(check))
-		}
 	}
 	if n.Report.Vitals.UnitsRefused {
 		j.add(Daemon, n.Name, Warning, "Run 'understudy install-permissions' there, and see 'systemctl status polkit'. "+
@@ -160,6 +156,17 @@ func (j *judge) daemons(n Node) {
 		}
 		j.add(Channel, about, Warning, "Run 'understudy alerts test' on "+n.Name+".",
 			"%s cannot send alerts: %s", n.Name, problem)
+	}
+}
+
+// standbyChecks reports a standby that streams, but fails a check that the leader lock needs.
+func (j *judge) standbyChecks(n Node) {
+	check, remedy := cluster.CheckPort, "Check PostgreSQL's listen_addresses there, and that the firewall lets that host connect to its own address."
+	if _, fails := n.Failure(check); !fails {
+		check, remedy = cluster.CheckAnswer, "See PostgreSQL's log there, and 'journalctl -u understudy-check-runner'."
+	}
+	if output, fails := n.Failure(check); fails {
+		j.add(Daemon, n.Name, Warning, remedy, "%s streams, but cannot take over, because its PostgreSQL %s", n.Name, output).addCauses(string(check))
 	}
 }
 
