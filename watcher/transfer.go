@@ -160,7 +160,8 @@ func (w *watcher) mayTransfer() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	isLossy := func(n cluster.Node) bool { return w.isLossy(time.Now(), n.Name) }
-	return w.active.self || w.active.peer || len(w.fewerSince) > 0 || slices.ContainsFunc(w.members.Voters, isLossy)
+	seesLoss := w.isManager() && slices.ContainsFunc(w.members.Voters, isLossy) // Consul would refuse a witness's question
+	return w.active.self || w.active.peer || len(w.fewerSince) > 0 || seesLoss
 }
 
 func latest(a, b time.Time) time.Time {
