@@ -169,3 +169,24 @@ func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
 		})
 	}
 }
+
+// The link of node1 loses packets, and by chance more probes of the witness time out than of node2.
+// If node1 blamed the witness, it would keep Consul's leader on the bad link for an hour.
+func TestLossyNodeDoesNotBlameTheLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, v := healthyTrio(t), trio()
+		n, witness := b.network, v.Nodes["node3"]
+		witness.Kind = cluster.Witness
+		v.Nodes["node3"] = witness
+		defer b.run()()
+		b.views <- v
+		n.lapse(1, "node2", "node3")
+		n.lapse(2, "node3")
+		time.Sleep(3 * tryEvery)
+		if got := b.report().UnusableLeader; got != "" {
+			t.Errorf("blames %s", got)
+		}
+		n.change(func() { n.leader = "node1" })
+		n.wantTransfers(t, 10*time.Second, "node3")
+	})
+}

@@ -52,12 +52,12 @@ const lossyWithin = time.Minute
 
 func (l lapses) next(now time.Time) lapses { return lapses{l[1], l[2], now} }
 
-// isLossy reports whether a voter keeps falling silent, while another one answers steadily. Without
-// such a peer, the fault may be on this host. The caller holds w.mu.
+// isLossy reports whether a voter keeps falling silent, while another one has not done so even
+// once. Without such a peer, the fault may be on this host. The caller holds w.mu.
 func (w *watcher) isLossy(now time.Time, voter string) bool {
-	hasLapsed := func(name string) bool { return now.Sub(w.lapses[name][0]) < lossyWithin }
-	return hasLapsed(voter) && slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool {
-		return w.contacts[n.Name].Result == connectivity.ProbeAnswered && !hasLapsed(n.Name)
+	isRecent := func(lapse time.Time) bool { return now.Sub(lapse) < lossyWithin }
+	return isRecent(w.lapses[voter][0]) && slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool {
+		return w.contacts[n.Name].Result == connectivity.ProbeAnswered && !isRecent(w.lapses[n.Name][2])
 	})
 }
 
@@ -90,7 +90,7 @@ func (w *watcher) tryLeader(ctx context.Context) {
 		}
 		if bad := w.planCampaign(time.Now(), leader); bad != "" { // at once, while that voter is still the leader
 			err := w.Raft.Campaign(ctx)
-			w.Logger.Warn("most voters get no answers from the Raft leader; asked for an election", "leader", bad, "error", err)
+			w.Logger.Warn("most voters cannot use the Raft leader; asked for an election", "leader", bad, "error", err)
 		}
 	}
 }
