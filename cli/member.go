@@ -141,7 +141,8 @@ func (m *member) view(ctx context.Context) (v cluster.View, err error) {
 // withVotersHint adds consul-watcher's findings to an error of Consul.
 func withVotersHint(err error, v cluster.VerdictReport) error {
 	if v.UnusableLeader != "" && v.UnusableLeader != cluster.AnyLeader { // the error may be a timeout
-		return fmt.Errorf("%w\nConsul's leader is on %s. This node hears it, but gets no answers. Check the firewall and the MTU between them. "+
+		return fmt.Errorf("%w\nConsul's leader is on %s. This node hears it, but gets no answers, or only some. "+
+			"Check the firewall, the MTU and the packet loss between them. "+
 			"If no node is active, run 'systemctl stop understudy-consul' on %[2]s; "+
 			"see \"Consul's leader does not answer\" in docs/guides/troubleshooting.md", err, v.UnusableLeader)
 	}
