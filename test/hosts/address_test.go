@@ -61,7 +61,11 @@ func (h *testCluster) watchAddress() *addressWatch {
 		nodes = append(nodes, h.ByName[name].Address.String())
 	}
 	w.direct, w.byAddress = write("direct", 1e9, nodes...), write("address", 2e9, clusterAddress)
-	client := h.dialARP()
+	var client *arp.Client
+	must(h.t, h.Lab.OnBridge(func(bridge *net.Interface) (err error) {
+		client, err = arp.Dial(bridge)
+		return err
+	}))
 	running.Go(func() {
 		if err := errors.Join(w.askWhoAnswers(ctx, client), client.Close()); err != nil {
 			h.t.Error(err)
@@ -81,15 +85,6 @@ func (h *testCluster) dialOften(ctx context.Context, network, address string) (n
 			return conn, err
 		}
 	}
-}
-
-// dialARP returns a socket on the lab's switch.
-func (h *testCluster) dialARP() (client *arp.Client) {
-	must(h.t, h.Lab.OnBridge(func(bridge *net.Interface) (err error) {
-		client, err = arp.Dial(bridge)
-		return err
-	}))
-	return client
 }
 
 // askWhoAnswers sends an ARP request every 5 ms, and fails if two hosts answer the same one. The
@@ -224,32 +219,14 @@ sudo psql 'postgresql://notes:notes@`+clusterAddress+`/postgres?sslmode=verify-f
 curl --silent --fail --output /dev/null http://`+clusterAddress+`:8080/`)
 }
 
-// checkAddressInASwitchCache lets the switch suppress ARP: it answers for the address with the MAC
-// address that announced it last. The next active node takes the address all the same.
-func (h *testCluster) checkAddressInASwitchCache() {
-	before, client := h.healthy(), h.dialARP()
-	address, learned := netip.MustParseAddr(clusterAddress), make(chan struct{})
-	var running sync.WaitGroup
-	defer running.Wait()
-	defer client.Close()
-	running.Go(func() {
-		var cached net.HardwareAddr
-		for p, _, err := client.Read(); err == nil; p, _, err = client.Read() {
-			switch {
-			case p.SenderIP == address:
-				if cached == nil {
-					close(learned)
-				}
-				cached = p.SenderHardwareAddr
-			case p.Operation == arp.OperationRequest && p.TargetIP == address && cached != nil:
-				_ = client.Reply(p, cached, address) // without answers, the event below is missing
-			}
-		}
-	})
-	<-learned
-	next := before.Standbys()[0]
+// checkAddressOfAnotherManager makes a standby's MAC address answer for the address, as a switch
+// with ARP suppression does for the former active node. The next active node takes it all the same.
+func (h *testCluster) checkAddressOfAnotherManager() {
+	before := h.healthy()
+	next, other := before.Standbys()[0], before.Standbys()[1]
+	h.script(other, "sudo ip address add "+clusterAddress+"/24 dev host0")
 	h.script(before.Active, "sudo understudy cluster set-active "+next)
 	h.waitForHolder(next)
+	h.script(other, "sudo ip address del "+clusterAddress+"/24 dev host0")
 	h.healthyAfter(before)
-	h.script(next, "sudo understudy cluster events --since 1m | grep '"+next+" has a problem with the address'")
 }

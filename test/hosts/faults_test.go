@@ -43,8 +43,8 @@ func (h *testCluster) injectFaults() {
 	r.outageWithoutFailover("new certificates", func() { h.script("beta", "sudo understudy certs rotate") })
 
 	address.finish(r)
-	h.checkAddressInASwitchCache()
 	h.checkAddressOfAnotherHost()
+	h.checkAddressOfAnotherManager()
 	stop()
 	h.checkNothingLost(w.Journal())
 	r.measureIdle()
