@@ -69,7 +69,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 		return cluster.Yes
 	}
 	if o.State == cluster.Standby && db.Running != cluster.Yes && db.Position.LSN == 0 {
-		db.Position = a.db.lastPosition() // a diverged server may never start again
+		db.Position, db.Replayed = a.db.lastPosition(), a.db.lastReplayed() // a diverged server may never start again
 	}
 	if db.Primary == cluster.Yes || db.Position.LSN == 0 {
 		return cluster.Unknown
@@ -93,7 +93,8 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 	if err != nil {
 		return cluster.Unknown
 	}
-	// The active node's WAL may have ended in a torn record, which it has dropped at the fork.
+	// The active node's WAL may have ended in a torn record, which it has dropped at the fork. This
+	// node may have a part of that record too. Replay never passes a torn record.
 	replayed := wal.Position{Timeline: db.Position.Timeline, LSN: db.Replayed}
 	isTorn := o.View.Elected.Epoch == active.Epoch && o.View.Elected.Follows(db.Position, history) && t.descendsFrom(replayed, history)
 	return cluster.TriOf(!t.descendsFrom(db.Position, history) && !isTorn)

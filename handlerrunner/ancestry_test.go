@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"context"
 	"slices"
 	"testing"
 	"time"
@@ -66,6 +67,30 @@ func TestMinorityTimelineCollides(t *testing.T) {
 	db := cluster.Database{Running: cluster.Yes, Position: wal.Position{Timeline: 32, LSN: 200}}
 	if got := h.ancestry.hasDiverged(t.Context(), o, db); got != cluster.Yes {
 		t.Errorf("diverged %v, want yes", got)
+	}
+}
+
+// firstTimeline is a database without history files.
+type firstTimeline struct{ Postgres }
+
+func (firstTimeline) History(context.Context, wal.Timeline) (wal.History, error) { return nil, nil }
+
+// The winner was elected at 200 and has forked at 100. WAL that a standby has replayed is no torn
+// record, also when its server has stopped since.
+func TestReplayedWALIsNoTornRecord(t *testing.T) {
+	o := cluster.Observation{State: cluster.Standby}
+	o.View.Leader = cluster.Leader{Node: "a", Epoch: 2, Ready: true, Held: true, Timeline: 2}
+	o.View.Elected = cluster.Assignment{Node: "a", Epoch: 2, Past: wal.History{{Timeline: 1, LSN: 200}}}
+	for replayed, want := range map[wal.LSN]cluster.Tri{100: cluster.No, 150: cluster.Yes} {
+		h := newHandler(t, Options{Node: "b", Postgres: firstTimeline{}})
+		h.ancestry.active = activeTimeline{2, 2, wal.History{{Timeline: 1, LSN: 100}}}
+		running := cluster.Database{Running: cluster.Yes, Position: wal.Position{Timeline: 1, LSN: 200}, Replayed: replayed}
+		h.db.position, h.db.replayed = running.Position, replayed
+		for _, db := range []cluster.Database{running, {Running: cluster.No}} {
+			if got := h.ancestry.hasDiverged(t.Context(), o, db); got != want {
+				t.Errorf("replayed to %s, running %v: diverged %v, want %v", replayed, db.Running, got, want)
+			}
+		}
 	}
 }
 

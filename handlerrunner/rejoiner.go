@@ -209,7 +209,8 @@ func timelinesAfter(fork wal.LSN, timelines []wal.Timeline, history wal.History,
 }
 
 // restartDetached starts the stopped server without an upstream, and waits until it answers. It
-// gets one when its position has been checked. A stalled server would never answer.
+// gets one when its position has been checked. It gives up if the server stalls, which would never
+// answer. The next attempt then clones.
 func (r *rejoiner) restartDetached(ctx context.Context) error {
 	if _, err := r.db.detach(ctx); err != nil && !errors.Is(err, cluster.ErrNotRunning) {
 		return err
@@ -220,7 +221,8 @@ func (r *rejoiner) restartDetached(ctx context.Context) error {
 	ctx, giveUp := context.WithCancelCause(ctx)
 	defer giveUp(nil)
 	return r.db.waitForStandby(ctx, func() {
-		if r.db.cached().Starting && r.db.lastPosition().LSN > 0 { // see stallWatcher.observe
+		// The position was unknown before this start. A starting server gets one only if it stalls.
+		if r.db.cached().Starting && r.db.lastPosition().LSN > 0 {
 			giveUp(errors.New("it waits for the end of a large transaction"))
 		}
 	})
