@@ -116,7 +116,7 @@ func view(ctx context.Context, c *registry.Client, _ *api.Client) error {
 }
 
 func announce(ctx context.Context, c *registry.Client, _ *api.Client) error {
-	return c.Agent.Announce(ctx, manager("m"), cluster.RoleActive, "", time.Minute)
+	return c.Agent.Announce(ctx, manager("m"), cluster.RoleActive, "02:00:00:00:00:01", time.Minute)
 }
 
 func refused(err error) bool {
@@ -220,6 +220,11 @@ func TestTokensOfDaemons(t *testing.T) {
 				}
 			}
 		})
+	}
+	// Consul would leave out, without an error, what the token may not read.
+	other, _ := g.as(t, "o", registry.HolderHandlerRunner)
+	if macs, err := other.Agent.MACs(t.Context()); err != nil || macs["m"] == "" {
+		t.Errorf("another manager's handler-runner read %v, %v; want the MAC address of m", macs, err)
 	}
 	// DNS queries carry no token, so the agent uses its DNS token.
 	if list, err := registrytest.Lookup(t.Context(), g.Config.DNSAddress(), cluster.RoleActive); err != nil || len(list) != 1 {
