@@ -20,8 +20,8 @@ type AddressClaim struct {
 // kernelGrace is how long the kernel may keep the address after a lease, with a second to spare.
 const kernelGrace = 3 * time.Second
 
-// OverrulesManagers reports whether the active node has waited long enough for the address to ignore
-// the other managers. No earlier lease holds it by then. So an answer for a manager comes from a
+// OverrulesManagers reports whether the active node may take the address although another manager
+// answers for it. It may when every earlier lease has ended. The answer then normally comes from a
 // switch's cache, or from a node without a lease, which gives way.
 func (l Lease) OverrulesManagers(waited time.Duration) bool {
 	return l.Left > 0 && waited > l.Longest+kernelGrace
