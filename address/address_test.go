@@ -122,19 +122,29 @@ func TestMinorityGivesWay(t *testing.T) {
 	})
 }
 
-// The active node takes the address from a minority on its own network, but from no other host.
-func TestOverruledHostGivesWay(t *testing.T) {
+// a answers for the address but does not announce it, like a switch with ARP suppression.
+func TestAnswerFromACacheIsOverruled(t *testing.T) {
 	onBothFamilies(t, func(t *testing.T, a, b *host) {
-		eventually(t, "a holds the address", a.claim(longLease, false).holds)
+		a.ip("address add " + a.entry(100) + " dev eth0")
 		other := b.claim(longLease, true, "02:00:00:00:00:01")
 		eventually(t, "b sees that a has the address", other.seesConflict)
 		if b.hasAddress() {
 			t.Fatal("b took the address from a host that it does not overrule")
 		}
 		other.freeze()
-		eventually(t, "b holds the address", b.claim(longLease, true, a.mac()).holds)
-		eventually(t, "a gives way", func() bool { return !a.hasAddress() })
-		eventually(t, "the client reaches b", func() bool { return greeting(b.address.Addr()) == "b" })
+		eventually(t, "b holds the address", b.claim(quietFor/2, true, a.mac()).holds)
+	})
+}
+
+// a may have left b's cluster, and serve a new one. Neither would give way.
+func TestHostThatAnnouncesIsNotOverruled(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, b *host) {
+		eventually(t, "a holds the address", a.claim(longLease, true).holds)
+		c := b.claim(longLease, true, a.mac())
+		eventually(t, "b's probe ends", func() bool { return c.holds() || c.seesConflict() })
+		if b.hasAddress() {
+			t.Error("b took the address from a")
+		}
 	})
 }
 
@@ -278,7 +288,7 @@ func TestCommandTakesTheAddressAgain(t *testing.T) {
 		if step.fails {
 			must(t, os.WriteFile(script+".fails", nil, 0o644))
 		}
-		held, problem := c.Hold(t.Context(), cluster.AddressClaim{Lease: step.lease})
+		held, problem := c.Hold(t.Context(), func() cluster.AddressClaim { return cluster.AddressClaim{Lease: step.lease} })
 		calls, _ := os.ReadFile(script + ".calls")
 		if !held || (problem != nil) != step.fails || string(calls) != strings.Repeat("take\n", step.calls) {
 			t.Fatalf("%s: held is %t, the problem is %v, and the calls are %q", step.name, held, problem, calls)

@@ -40,8 +40,8 @@ type Command struct {
 // Hold runs the command with "take", and repeats that for as long as the node has a lease. A late
 // request of the former active node may move the address away, and this node cannot see that. If a
 // repeat fails, the address still counts as held: an outage of the provider's API does not move it.
-func (c *Command) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool, problem error) {
-	switch {
+func (c *Command) Hold(ctx context.Context, current func() cluster.AddressClaim) (held bool, problem error) {
+	switch claim := current(); {
 	case c.held && (!claim.Lease || time.Now().Before(c.repeatAt)):
 		return true, nil
 	case !claim.Lease:

@@ -26,8 +26,8 @@ const (
 // Mover brings the address to this host, and takes it away. Its methods are idempotent.
 type Mover interface {
 	// Hold takes or keeps the address. It may hold the address and still have a problem to report.
-	// ctx ends with the claim.
-	Hold(ctx context.Context, claim cluster.AddressClaim) (held bool, problem error)
+	// ctx ends with the claim, and current returns its latest renewal.
+	Hold(ctx context.Context, current func() cluster.AddressClaim) (held bool, problem error)
 	// Release gives the address up. An error may also mean that this host cannot take it.
 	Release(ctx context.Context) error
 }
@@ -74,7 +74,7 @@ func (k *Keeper) follow(ctx context.Context) {
 	for succeeded := time.Now(); ctx.Err() == nil; {
 		held, pause, err := false, maxRetry, error(nil)
 		if claimed {
-			held, err = k.mover.Hold(ctx, k.currentClaim())
+			held, err = k.mover.Hold(ctx, k.currentClaim)
 			pause = min(max(time.Since(succeeded)/retrySlowdown, minRetry), maxRetry)
 		} else {
 			err = k.mover.Release(ctx)

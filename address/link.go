@@ -43,15 +43,19 @@ type Link struct {
 // Hold takes the address if no other host answers for it, except those that the claim overrules. If
 // another host answers later, a node with a lease keeps the address, and a node without one gives
 // it up for leaveFreeFor.
-func (l *Link) Hold(ctx context.Context, claim cluster.AddressClaim) (held bool, problem error) {
+func (l *Link) Hold(ctx context.Context, current func() cluster.AddressClaim) (held bool, problem error) {
 	nic, err := findInterface(l.Prefix)
 	if err != nil {
 		return false, err
 	}
 	due := !nic.held || time.Since(l.announced) >= announceEvery
-	if due {
-		l.conflict = l.keepMAC(nic.probe(ctx, claim.Overrule...))
+	switch {
+	case !nic.held:
+		l.conflict = l.keepMAC(nic.probe(ctx, current().Overrule...))
+	case due:
+		l.conflict = l.keepMAC(nic.probe(ctx))
 	}
+	claim := current() // the probe can take longer than a lease
 	if !claim.Lease && errors.Is(l.conflict, ErrInUse) {
 		l.inUseAt = time.Now()
 	}

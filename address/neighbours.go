@@ -26,13 +26,24 @@ const (
 	probeInterval = 10 * time.Millisecond
 )
 
+// quietFor is how long a MAC address must not announce the address before a claim overrules it. A
+// Keeper announces twice in that time. And the kernel removes the address of a frozen Keeper within
+// 2 s after its lease.
+const quietFor = 3 * time.Second
+
+// answer is a packet by which a host says that it has the address.
+type answer struct {
+	mac            net.HardwareAddr
+	isAnnouncement bool // nobody has asked for it, so it comes from no switch's cache
+}
+
 // ErrInUse means that another host answers for the address.
 var ErrInUse = errors.New("another host has the address")
 
 // neighbours talks to the other hosts on the link about one address, by ARP or NDP.
 type neighbours interface {
 	ask() error
-	readAnswer() (net.HardwareAddr, error) // of the next host that says it has the address
+	readAnswer() (answer, error)
 	announce() error
 	SetReadDeadline(time.Time) error
 	Close() error
@@ -61,48 +72,52 @@ func (n networkInterface) withNeighbours(do func(neighbours) error) error {
 	return do(conn)
 }
 
-// probe returns nil if no other host answers for the address, apart from the MAC addresses in
-// ignore. The error may wrap ErrInUse.
-func (n networkInterface) probe(ctx context.Context, ignore ...string) error {
+// probe returns nil if no other host answers for the address. The error may wrap ErrInUse. If only
+// the MAC addresses in overrule answer, it continues for quietFor, and then returns nil.
+func (n networkInterface) probe(ctx context.Context, overrule ...string) error {
 	own, err := net.Interfaces() // Linux answers for an address on all of them
 	if err != nil {
 		return err
 	}
-	ignore = slices.Clone(ignore)
-	for _, ifi := range own {
-		ignore = append(ignore, ifi.HardwareAddr.String())
-	}
 	return n.withNeighbours(func(conn neighbours) error {
-		for i := 0; i < probeRequests && ctx.Err() == nil; i++ {
-			if i == 0 || !n.held { // a held address is probed again soon
+		began := time.Now()
+		for unanswered := 0; unanswered < probeRequests && ctx.Err() == nil; unanswered++ {
+			if unanswered == 0 || !n.held { // a held address is probed again soon
 				if err := conn.ask(); err != nil {
 					return fmt.Errorf("probe for the address: %w", err)
 				}
 			}
-			if err := listen(conn, ignore); err != nil {
+			overruled, err := listen(conn, own, overrule)
+			if err != nil {
 				return err
+			}
+			if overruled && time.Since(began) < quietFor {
+				unanswered = 0
 			}
 		}
 		return ctx.Err()
 	})
 }
 
-// listen returns nil if no other host answers within probeInterval.
-func listen(conn neighbours, ignore []string) error {
+// listen returns an error if another host answers within probeInterval, unless it is overruled.
+func listen(conn neighbours, own []net.Interface, overrule []string) (overruled bool, err error) {
 	if err := conn.SetReadDeadline(time.Now().Add(probeInterval)); err != nil {
-		return err
+		return false, err
 	}
 	for {
-		mac, err := conn.readAnswer()
+		a, err := conn.readAnswer()
 		switch {
 		case errors.Is(err, os.ErrDeadlineExceeded):
-			return nil
+			return overruled, nil
 		case err != nil:
-			return fmt.Errorf("probe for the address: %w", err)
-		case !slices.Contains(ignore, mac.String()):
-			return fmt.Errorf("%w (MAC address %s); if it is the active node of the other side of a partition, or of another cluster, "+
+			return false, fmt.Errorf("probe for the address: %w", err)
+		case slices.ContainsFunc(own, func(i net.Interface) bool { return bytes.Equal(i.HardwareAddr, a.mac) }):
+		case slices.Contains(overrule, a.mac.String()) && !a.isAnnouncement:
+			overruled = true
+		default:
+			return false, fmt.Errorf("%w (MAC address %s); if it is the active node of the other side of a partition, or of another cluster, "+
 				"leave the address there. If a restore has replaced that host, turn it off. "+
-				"If it is an unrelated host, remove the address there, or choose another", ErrInUse, mac)
+				"If it is an unrelated host, remove the address there, or choose another", ErrInUse, a.mac)
 		}
 	}
 }
@@ -160,14 +175,14 @@ func (c arpConn) broadcast(sender netip.Addr) error {
 	return c.WriteTo(p, bytes.Repeat([]byte{0xff}, len(c.mac)))
 }
 
-func (c arpConn) readAnswer() (net.HardwareAddr, error) {
+func (c arpConn) readAnswer() (answer, error) {
 	for {
 		p, _, err := c.Read()
 		if socketErr := new(net.OpError); errors.As(err, &socketErr) {
-			return nil, err
+			return answer{}, err
 		}
 		if err == nil && p.SenderIP == c.address { // other errors are malformed packets
-			return p.SenderHardwareAddr, nil
+			return answer{p.SenderHardwareAddr, p.Operation == arp.OperationRequest}, nil
 		}
 	}
 }
@@ -211,24 +226,24 @@ func (c ndpConn) announce() error {
 
 // readAnswer ignores answers from other networks: those that arrive on another interface, and those
 // whose hop limit a router has lowered (RFC 4861, 7.1.2).
-func (c ndpConn) readAnswer() (net.HardwareAddr, error) {
+func (c ndpConn) readAnswer() (answer, error) {
 	buf := make([]byte, 1500)
 	for {
 		n, arrival, _, err := c.ReadRaw(buf)
 		if err != nil {
-			return nil, err
+			return answer{}, err
 		}
 		if arrival == nil || arrival.HopLimit != ndp.HopLimit || arrival.IfIndex != c.index {
 			continue
 		}
 		m, _ := ndp.ParseMessage(buf[:n]) // nil for other and for malformed packets
-		answer, ok := m.(*ndp.NeighborAdvertisement)
-		if !ok || answer.TargetAddress != c.address {
+		advert, ok := m.(*ndp.NeighborAdvertisement)
+		if !ok || advert.TargetAddress != c.address {
 			continue
 		}
-		for _, o := range answer.Options { // an answer to a multicast must have this option
+		for _, o := range advert.Options { // an answer to a multicast must have this option
 			if target, ok := o.(*ndp.LinkLayerAddress); ok {
-				return target.Addr, nil
+				return answer{target.Addr, !advert.Solicited}, nil
 			}
 		}
 	}

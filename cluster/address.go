@@ -13,19 +13,14 @@ type AddressClaim struct {
 	// Lease is false for a node that accepts writes without one. Such a node gives way to any other
 	// host that has the address.
 	Lease bool
-	// Overrule has the MAC addresses whose answers do not keep this node from taking the address.
+	// Overrule has the MAC addresses whose answers may come from a switch's cache. The node takes
+	// the address despite them, unless they announce it too.
 	Overrule []string
 }
 
-// kernelGrace is how long the kernel may keep the address after a lease, with a second to spare.
-const kernelGrace = 3 * time.Second
-
-// OverrulesManagers reports whether the active node may take the address although another manager
-// answers for it. It may when every earlier lease has ended. The answer then normally comes from a
-// switch's cache, or from a node without a lease, which gives way.
-func (l Lease) OverrulesManagers(waited time.Duration) bool {
-	return l.Left > 0 && waited > l.Longest+kernelGrace
-}
+// OverrulesManagers reports whether the active node's claim overrules the other managers, after it
+// has waited for the address. It does when every earlier lease has ended.
+func (l Lease) OverrulesManagers(waited time.Duration) bool { return l.Left > 0 && waited > l.Longest }
 
 // AddressObservation is what a node knows when it claims the address.
 type AddressObservation struct {

@@ -34,10 +34,10 @@ func TestAddressClaim(t *testing.T) {
 
 func TestOnlyALeaseOverrulesManagers(t *testing.T) {
 	lease := Lease{Left: time.Second, Longest: 10 * time.Second}
-	if lease.OverrulesManagers(12 * time.Second) {
-		t.Error("the kernel of a frozen host may still have the address")
+	if lease.OverrulesManagers(9 * time.Second) {
+		t.Error("the former active node may still have its lease")
 	}
-	if !lease.OverrulesManagers(14 * time.Second) {
+	if !lease.OverrulesManagers(11 * time.Second) {
 		t.Error("the active node still waits, although every earlier lease has ended")
 	}
 	if (Lease{}).OverrulesManagers(time.Hour) {
