@@ -155,3 +155,12 @@ func TestSocketsOutliveACleaningOfTmp(t *testing.T) {
 		}
 	}
 }
+
+// An operator may delete the logs to make room. That must not keep a daemon from starting.
+func TestUnitsStartWithoutTheLogFolder(t *testing.T) {
+	for name, text := range readAll(t, "systemd/*.service") {
+		if strings.Contains(text, " /var/log/") || strings.Contains(text, "=/var/log/") {
+			t.Errorf("%s needs a folder in /var/log", name)
+		}
+	}
+}
