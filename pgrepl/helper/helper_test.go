@@ -374,3 +374,19 @@ func testMissedAddress(t *testing.T, address, entry string) {
 		}
 	}
 }
+
+// Without the folder, a former active node can neither export its writes nor rejoin.
+func TestReportsAnUnusableFolderForExports(t *testing.T) {
+	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.9")
+	a.boot(t)
+	must(t, a.direct.Data.MarkComplete(t.Context()))
+	report, err := a.ApplyShared(t.Context(), nil)
+	if err != nil || report.Problem != "" {
+		t.Fatalf("the helper can create the folder, but reports %q: %v", report.Problem, err)
+	}
+	must(t, os.WriteFile(filepath.Join(a.SocketDir, "divergence"), nil, 0o600)) // also stops root
+	report, err = a.ApplyShared(t.Context(), nil)
+	if err != nil || !strings.Contains(report.Problem, "systemctl restart understudy-postgres-helper") {
+		t.Errorf("the problem is %q: %v", report.Problem, err)
+	}
+}

@@ -10,8 +10,11 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"path/filepath"
 	"sync"
 	"syscall"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/pgrepl"
 )
@@ -109,4 +112,18 @@ func (s *Server) backupSession(ctx context.Context, in *bufio.Reader, conn *net.
 		return err
 	}
 	return s.BackupSession(ctx, command, file)
+}
+
+// exportProblem returns why no export can be written, or "". Otherwise that shows only after the
+// next failover, when the node cannot rejoin.
+func (s *Server) exportProblem() string {
+	err := unix.Access(s.Divergence, unix.W_OK|unix.X_OK)
+	if errors.Is(err, os.ErrNotExist) && unix.Access(filepath.Dir(s.Divergence), unix.W_OK|unix.X_OK) == nil {
+		return "" // the first export creates it
+	}
+	if err == nil {
+		return ""
+	}
+	return fmt.Sprintf("cannot write exports to %s, so this node cannot rejoin after a failover: %v; "+
+		"run 'systemctl restart understudy-postgres-helper' there", s.Divergence, err)
 }

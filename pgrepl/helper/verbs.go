@@ -1,6 +1,7 @@
 package helper
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -115,7 +116,9 @@ func (s *Server) verbs() map[string]verb {
 		"recover":       of(pg.Setup.Recover),
 		"check-shared":  of(pg.Settings.CheckShared),
 		"apply-shared": with(func(ctx context.Context, settings cluster.Options, _ func(string)) (any, error) {
-			return pg.Settings.ApplyShared(ctx, settings)
+			report, err := pg.Settings.ApplyShared(ctx, settings)
+			report.Problem = cmp.Or(report.Problem, s.exportProblem())
+			return report, err
 		}),
 
 		"promote":        returning(pg.Replication.Promote),
