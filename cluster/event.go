@@ -39,7 +39,7 @@ const (
 	EventVerdict     = "verdict"     // VerdictReport: a node is cut off, or no longer
 	EventMinority    = "minority"    // VerdictReport: a node serves a minority
 	EventHeal        = "heal"        // which database is kept after a partition
-	EventDivergence  = "divergence"  // summary of an export
+	EventDivergence  = "divergence"  // summary of an export; none if it has failed
 	EventFiles       = "files"       // none: merges, conflicts, held removals, lagging standbys
 	EventConfig      = "config"      // none: a revision was recorded or installed, or cannot be
 	EventCollation   = "collation"   // none: a node's collations differ, or match again

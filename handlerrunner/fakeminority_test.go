@@ -99,6 +99,10 @@ func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork wal.LSN, _ []
 	w := p.h.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if p.blockedExports > 0 {
+		p.blockedExports--
+		return errors.New("permission denied")
+	}
 	var commits []int
 	for _, id := range p.wal[fork/recordSize:] {
 		if id > 0 {

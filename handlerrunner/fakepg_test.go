@@ -81,6 +81,7 @@ type fakePG struct {
 	disk string // the disk's problem, if any
 
 	failRewinds, failClones int // this many of the next ones fail
+	blockedExports          int // likewise
 	wasteRewinds            int
 	refusedRewinds          int
 	hangs                   bool          // a fast shutdown does not end

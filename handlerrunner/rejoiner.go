@@ -30,11 +30,12 @@ type rejoiner struct {
 	progress *standbyProgress
 
 	// Only the task uses these:
-	rewound  rewindCause   // for which a rewind was last tried
-	restarts int           // how often the restart after a needless rewind was repeated
-	refusals int           // how many rewinds in a row got no session on their source
-	failure  error         // of the last rewind or clone
-	failedIn cluster.Epoch // of that failure
+	rewound   rewindCause   // for which a rewind was last tried
+	restarts  int           // how often the restart after a needless rewind was repeated
+	refusals  int           // how many rewinds in a row got no session on their source
+	failure   error         // of the last rewind or clone
+	failedIn  cluster.Epoch // of that failure
+	blockedIn cluster.Epoch // in which an event has reported a failed export
 }
 
 // rewindCause changes whenever a node can diverge anew: with a failover, or by serving a minority.
@@ -190,6 +191,11 @@ func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, 
 		return nil
 	}
 	if err := r.Postgres.Export(ctx, epoch, fork, wrote); err != nil {
+		if !errors.Is(err, ErrSetAside) && ctx.Err() == nil && r.blockedIn != v.Leader.Epoch {
+			r.blockedIn = v.Leader.Epoch
+			r.Journal.Write(cluster.EventDivergence, v.Leader.Epoch,
+				r.Node+" cannot rejoin, because it cannot export its writes: "+cluster.OneLine(err.Error()), nil)
+		}
 		return fmt.Errorf("export what was written after %s: %w", fork, err)
 	}
 	return nil

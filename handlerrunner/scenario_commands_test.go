@@ -284,6 +284,10 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.wasteRewinds, err = strconv.Atoi(args[0])
 		return err
 	},
+	"block-exports": func(_ *world, h *host, args []string) (err error) { // setting aside fails too
+		h.pg.blockedExports, err = strconv.Atoi(args[0])
+		return err
+	},
 	"fail-clones": func(_ *world, h *host, args []string) (err error) {
 		h.pg.failClones, err = strconv.Atoi(args[0])
 		return err
