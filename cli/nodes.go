@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"maps"
@@ -36,6 +37,8 @@ type nodeRow struct {
 	appRow
 
 	Address cluster.AddressReport `json:"address,omitzero"` // the cluster's
+
+	position wal.Position // where its WAL ends
 }
 
 // columns lists the health columns of nodes list, each with the Consul checks that it sums up.
@@ -105,6 +108,7 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 			}
 		} else if _, err := o.active(); err != nil {
 			fmt.Fprintln(w, "\nNo node is active at the moment.")
+			printPositions(w, o.rows)
 		}
 		if o.view.Paused() {
 			fmt.Fprintln(w, "\nThe cluster is paused: automatic failover is off.")
@@ -144,6 +148,23 @@ func printNodes(w io.Writer, rows []nodeRow) {
 	printConfigNotes(w, rows)
 }
 
+// printPositions lists where the WAL of each manager ends. An operator needs that to force a
+// promotion, and LAG is unknown while no node is active.
+func printPositions(w io.Writer, rows []nodeRow) {
+	rows = slices.DeleteFunc(slices.Clone(rows), func(r nodeRow) bool { return !r.Kind.HasDatabase() })
+	slices.SortStableFunc(rows, func(a, b nodeRow) int {
+		return cmp.Or(cmp.Compare(b.position.Timeline, a.position.Timeline), cmp.Compare(b.position.LSN, a.position.LSN))
+	})
+	fmt.Fprintln(w, "The WAL of the managers ends here, with the one that is furthest ahead first:")
+	for _, r := range rows {
+		end := "unknown"
+		if r.position.LSN != 0 {
+			end = r.position.String()
+		}
+		fmt.Fprintf(w, "  %s: %s\n", r.Name, end)
+	}
+}
+
 func bytesOf(n *int64) string {
 	if n == nil {
 		return "-"
@@ -165,7 +186,7 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 	}
 	if online {
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
-		row.Version, row.Warning = r.Version, r.Warning
+		row.Version, row.Warning, row.position = r.Version, r.Warning, r.Position
 		row.Address, row.PendingRestart = r.Address, r.Settings.PendingRestart
 		if r.Open && r.State == cluster.Active {
 			row.State = "active"

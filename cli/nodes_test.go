@@ -10,6 +10,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -183,5 +184,23 @@ func TestARunnerCannotAddLinesToTheStatus(t *testing.T) {
 	printStatus(&out, clusterStatus{Nodes: []nodeRow{row}})
 	if text := out.String(); strings.Contains(text, "\nto do") || !strings.Contains(text, "\nFiles: r: confirm the removal") {
 		t.Errorf("the status is:\n%s", text)
+	}
+}
+
+func TestPositionsShowWhichManagerIsFurthestAhead(t *testing.T) {
+	row := func(name string, kind cluster.Kind, at wal.Position) nodeRow {
+		return rowOf(cluster.View{}, cluster.Node{Name: name, Kind: kind}, cluster.Report{Position: at}, at.LSN != 0)
+	}
+	var out strings.Builder
+	printPositions(&out, []nodeRow{
+		row("a", cluster.Manager, wal.Position{}),
+		row("b", cluster.Manager, wal.Position{Timeline: 2, LSN: 0xF0}),
+		row("c", cluster.Manager, wal.Position{Timeline: 3, LSN: 0xA0}),
+		row("d", cluster.Manager, wal.Position{Timeline: 3, LSN: 0xB0}),
+		row("e", cluster.Runner, wal.Position{Timeline: 9, LSN: 0xFF}),
+	})
+	want := ":\n  d: 0/B0 on timeline 3\n  c: 0/A0 on timeline 3\n  b: 0/F0 on timeline 2\n  a: unknown\n"
+	if !strings.HasSuffix(out.String(), want) {
+		t.Errorf("got %q, want the end %q", out.String(), want)
 	}
 }
