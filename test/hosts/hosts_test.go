@@ -81,6 +81,9 @@ func newHosts(t *testing.T, o Options) *testCluster {
 	must(t, err)
 	h := &testCluster{t, hosts}
 	t.Cleanup(func() {
+		if t.Failed() {
+			t.Log(latestLogs(hosts))
+		}
 		if err := h.Close(); err != nil {
 			t.Error(err)
 		}

@@ -44,11 +44,6 @@ func newTrial(h *testCluster) *trial {
 	must(h.t, err)
 	transport := &http.Transport{DialContext: h.Lab.Dial, DisableKeepAlives: true}
 	client := &redmineClient{http: &http.Client{Transport: transport, Timeout: time.Minute}}
-	h.t.Cleanup(func() {
-		if h.t.Failed() {
-			h.t.Log(latestLogs(h.Hosts))
-		}
-	})
 	return &trial{testCluster: h, client: client, blocks: blocks}
 }
 
