@@ -31,6 +31,22 @@ func (h *host) report() cluster.VerdictReport {
 	return r
 }
 
+// stallDriver makes the driver observe before a promotion has the lock. It then holds that
+// observation up until PostgreSQL is being promoted.
+func (h *host) stallDriver(handler *Handler) {
+	if !h.stalled.Load() || handler.state.get().State != cluster.Promoting {
+		return
+	}
+	if !handler.task.isRunning(cluster.Promote) {
+		handler.Notice()
+		return
+	}
+	h.stalled.Store(false)
+	for !handler.db.mayBePrimary.Load() {
+		time.Sleep(time.Millisecond)
+	}
+}
+
 func (p *fakePeers) MinorityVote(ctx context.Context, node cluster.Node) (election.Answer, error) {
 	handler, err := p.reach(ctx, node.Name)
 	if err != nil {

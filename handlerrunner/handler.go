@@ -248,14 +248,16 @@ func (h *Handler) step(ctx context.Context) {
 
 // observe collects what cluster.Decide needs. What cannot be found out stays unknown.
 func (h *Handler) observe(ctx context.Context) cluster.Observation {
+	// A promotion gets the lease, saves its epoch, and then promotes. Read these in reverse order.
 	db := h.db.observe(ctx)
+	primary := h.db.countsAsPrimary(db)
 	now, view, state := time.Now(), h.view.status(), h.state.get()
 	valid, _ := h.lease.valid(now)
 	o := cluster.Observation{
 		Self: h.Node, View: view.View, Fresh: view.Fresh, Verdict: h.Verdict().Verdict,
 		State: state.State, Promise: state.Promise, Paused: state.Paused, Promotion: state.Promotion,
 		Lease: cluster.TriOf(valid), LeaseEpoch: state.LockEpoch, JustFailed: now.Sub(h.failedAt) < failoverTime,
-		Running: db.Running, Primary: h.db.countsAsPrimary(db), Complete: db.Complete, NeedsRestart: db.RestartReason() != "",
+		Running: db.Running, Primary: primary, Complete: db.Complete, NeedsRestart: db.RestartReason() != "",
 		Overdue: cluster.TriOf(!view.ChangedAt.IsZero() && now.Sub(view.ChangedAt) > view.Options(h.Node).Stretch(lockTimeout)),
 	}
 	if view.Info != nil && db.SystemID != "" {

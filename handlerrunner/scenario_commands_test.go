@@ -233,6 +233,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"fail-quorum":      func(_ *world, h *host, _ []string) error { h.pg.failQuorums++; return nil },
 	"hang-leader-unit": func(_ *world, h *host, _ []string) error { h.leaderUnitHangs = true; return nil },
 	"repair-units":     func(_ *world, h *host, _ []string) error { clear(h.units.stuck); return nil },
+	"stall-driver":     func(_ *world, h *host, _ []string) error { h.stalled.Store(true); return nil },
 	"other-libc":       func(_ *world, h *host, _ []string) error { h.pg.collations = "collations differ"; return nil },
 	"replay-takes": func(_ *world, h *host, args []string) error {
 		d, err := time.ParseDuration(args[0])

@@ -95,6 +95,7 @@ type host struct {
 	check      atomic.Pointer[fakeCheck]
 	masked     atomic.Bool // its leader unit
 	unmounted  atomic.Bool // its folder
+	stalled    atomic.Bool // see stallDriver
 	folderFull atomic.Bool
 	noFileSync atomic.Bool
 	holds      atomic.Bool // a mass removal
@@ -289,7 +290,7 @@ func (h *host) start() {
 		Store: &fakeStore{h}, Locks: &fakeLocks{h}, Postgres: pg, Units: h.units,
 		Known: filepath.Join(h.w.dir, h.name+".view.json"),
 		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Journal: &fakeJournal{h},
-		Verdict:   h.report,
+		Verdict:   func() cluster.VerdictReport { h.stallDriver(handler); return h.report() },
 		WaitFiles: h.waitFiles,
 		Files:     h.files, HasFolders: true,
 		Failing:  h.failing,
