@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"runtime/pprof"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -29,6 +30,21 @@ func (h *host) report() cluster.VerdictReport {
 		}
 	}
 	return r
+}
+
+// stallAnswer holds up PostgreSQL's answer to the driver until this node serves a minority.
+func (h *host) stallAnswer(ctx context.Context) {
+	if _, isTask := pprof.Label(ctx, taskLabel); isTask || !h.stalled.Load() || h.handler.state.get().State != cluster.ActiveMinority {
+		return
+	}
+	if !h.handler.task.isRunning(cluster.ServeMinority) {
+		h.handler.Notice()
+		return
+	}
+	h.stalled.Store(false)
+	for h.handler.task.isRunning(cluster.ServeMinority) {
+		time.Sleep(time.Millisecond)
+	}
 }
 
 // stallDriver makes the driver observe before a promotion has the lock. It then holds that

@@ -196,6 +196,7 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 	if err := p.h.w.waitUntil(ctx, func() bool { return !p.frozen }); err != nil {
 		return cluster.Database{Complete: cluster.Yes}, err
 	}
+	defer p.h.stallAnswer(ctx)
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	complete := cluster.TriOf(p.complete)

@@ -248,10 +248,14 @@ func (h *Handler) step(ctx context.Context) {
 
 // observe collects what cluster.Decide needs. What cannot be found out stays unknown.
 func (h *Handler) observe(ctx context.Context) cluster.Observation {
-	// A promotion gets the lease, saves its epoch, and then promotes. Read these in reverse order.
+	// A promotion gets the lease, saves its epoch, promotes, and succeeds. Read that in reverse order.
+	hadSucceeded := h.state.get().Promotion == cluster.Yes
 	db := h.db.observe(ctx)
 	primary := h.db.countsAsPrimary(db)
 	now, view, state := time.Now(), h.view.status(), h.state.get()
+	if state.Promotion == cluster.Yes && !hadSucceeded { // db may still show a standby
+		state.Promotion = cluster.Unknown
+	}
 	valid, _ := h.lease.valid(now)
 	o := cluster.Observation{
 		Self: h.Node, View: view.View, Fresh: view.Fresh, Verdict: h.Verdict().Verdict,

@@ -95,7 +95,7 @@ type host struct {
 	check      atomic.Pointer[fakeCheck]
 	masked     atomic.Bool // its leader unit
 	unmounted  atomic.Bool // its folder
-	stalled    atomic.Bool // see stallDriver
+	stalled    atomic.Bool // see stallDriver and stallAnswer
 	folderFull atomic.Bool
 	noFileSync atomic.Bool
 	holds      atomic.Bool // a mass removal
