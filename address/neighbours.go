@@ -73,16 +73,16 @@ func (n networkInterface) withNeighbours(do func(neighbours) error) error {
 }
 
 // probe returns nil if no other host answers for the address. The error may wrap ErrInUse. If only
-// the MAC addresses in overrule answer, it continues for quietFor, and then returns nil.
+// the MAC addresses in overrule answer, it listens for quietFor, and then returns nil.
 func (n networkInterface) probe(ctx context.Context, overrule ...string) error {
 	own, err := net.Interfaces() // Linux answers for an address on all of them
 	if err != nil {
 		return err
 	}
 	return n.withNeighbours(func(conn neighbours) error {
-		began := time.Now()
-		for unanswered := 0; unanswered < probeRequests && ctx.Err() == nil; unanswered++ {
-			if unanswered == 0 || !n.held { // a held address is probed again soon
+		rounds := probeRequests
+		for i := 0; i < rounds && ctx.Err() == nil; i++ {
+			if i == 0 || i < probeRequests && !n.held { // a held address is probed again soon
 				if err := conn.ask(); err != nil {
 					return fmt.Errorf("probe for the address: %w", err)
 				}
@@ -91,8 +91,8 @@ func (n networkInterface) probe(ctx context.Context, overrule ...string) error {
 			if err != nil {
 				return err
 			}
-			if overruled && time.Since(began) < quietFor {
-				unanswered = 0
+			if overruled {
+				rounds = int(quietFor / probeInterval)
 			}
 		}
 		return ctx.Err()
