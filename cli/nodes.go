@@ -108,7 +108,7 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 			}
 		} else if _, err := o.active(); err != nil {
 			fmt.Fprintln(w, "\nNo node is active at the moment.")
-			printPositions(w, o.rows)
+			printPositions(w, o.rows, o.view.Sync.Floor.Timeline)
 		}
 		if o.view.Paused() {
 			fmt.Fprintln(w, "\nThe cluster is paused: automatic failover is off.")
@@ -149,13 +149,17 @@ func printNodes(w io.Writer, rows []nodeRow) {
 }
 
 // printPositions lists where the WAL of each manager ends. An operator needs that to force a
-// promotion, and LAG is unknown while no node is active.
-func printPositions(w io.Writer, rows []nodeRow) {
+// promotion, and LAG is unknown while no node is active. Positions on different timelines have no
+// order: a later one can come from a minority or an aborted promotion.
+func printPositions(w io.Writer, rows []nodeRow, last wal.Timeline) {
 	rows = slices.DeleteFunc(slices.Clone(rows), func(r nodeRow) bool { return !r.Kind.HasDatabase() })
-	slices.SortStableFunc(rows, func(a, b nodeRow) int {
-		return cmp.Or(cmp.Compare(b.position.Timeline, a.position.Timeline), cmp.Compare(b.position.LSN, a.position.LSN))
-	})
-	fmt.Fprintln(w, "The WAL of the managers ends here, with the one that is furthest ahead first:")
+	if slices.ContainsFunc(rows, func(r nodeRow) bool { return r.position.LSN != 0 && r.position.Timeline != last }) {
+		fmt.Fprintf(w, "The last active node wrote on timeline %d. A node on another one may lack commits, whatever its position.\n", last)
+		fmt.Fprintln(w, "The WAL of the managers ends here:")
+	} else {
+		slices.SortStableFunc(rows, func(a, b nodeRow) int { return cmp.Compare(b.position.LSN, a.position.LSN) })
+		fmt.Fprintln(w, "The WAL of the managers ends here, with the one that is furthest ahead first:")
+	}
 	for _, r := range rows {
 		end := "unknown"
 		if r.position.LSN != 0 {

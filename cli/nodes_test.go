@@ -191,16 +191,22 @@ func TestPositionsShowWhichManagerIsFurthestAhead(t *testing.T) {
 	row := func(name string, kind cluster.Kind, at wal.Position) nodeRow {
 		return rowOf(cluster.View{}, cluster.Node{Name: name, Kind: kind}, cluster.Report{Position: at}, at.LSN != 0)
 	}
-	var out strings.Builder
-	printPositions(&out, []nodeRow{
+	rows := []nodeRow{
 		row("a", cluster.Manager, wal.Position{}),
-		row("b", cluster.Manager, wal.Position{Timeline: 2, LSN: 0xF0}),
-		row("c", cluster.Manager, wal.Position{Timeline: 3, LSN: 0xA0}),
-		row("d", cluster.Manager, wal.Position{Timeline: 3, LSN: 0xB0}),
-		row("e", cluster.Runner, wal.Position{Timeline: 9, LSN: 0xFF}),
-	})
-	want := ":\n  d: 0/B0 on timeline 3\n  c: 0/A0 on timeline 3\n  b: 0/F0 on timeline 2\n  a: unknown\n"
+		row("b", cluster.Manager, wal.Position{Timeline: 3, LSN: 0xA0}),
+		row("c", cluster.Manager, wal.Position{Timeline: 3, LSN: 0xB0}),
+		row("r", cluster.Runner, wal.Position{Timeline: 9, LSN: 0xFF}),
+	}
+	var out strings.Builder
+	printPositions(&out, rows, 3)
+	want := "first:\n  c: 0/B0 on timeline 3\n  b: 0/A0 on timeline 3\n  a: unknown\n"
 	if !strings.HasSuffix(out.String(), want) {
 		t.Errorf("got %q, want the end %q", out.String(), want)
+	}
+
+	out.Reset()
+	printPositions(&out, append(rows, row("diverged", cluster.Manager, wal.Position{Timeline: 4, LSN: 0xF0})), 3)
+	if got := out.String(); strings.Contains(got, "furthest") || !strings.Contains(got, "wrote on timeline 3") {
+		t.Errorf("got %q, want a warning and no ranking", got)
 	}
 }
