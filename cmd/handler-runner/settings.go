@@ -33,7 +33,7 @@ func (a *adapters) applySettings(ctx context.Context, h *handlerrunner.Handler) 
 			latest.Problem = err.Error()
 		}
 		if latest.Problem != "" && latest.Problem != report.Problem && ctx.Err() == nil {
-			a.host.Log.Warn("PostgreSQL does not use the cluster's settings", "error", latest.Problem)
+			a.host.Log.Warn("PostgreSQL's setup has a problem", "error", latest.Problem)
 		}
 		report, tried, checked = latest, info.Postgres, time.Now()
 		a.settings.Store(&latest)
