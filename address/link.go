@@ -40,9 +40,8 @@ type Link struct {
 	namedAt   time.Time
 }
 
-// Hold takes the address if no other host answers for it, except those that the claim overrules. If
-// another host answers later, a node with a lease keeps the address, and a node without one gives
-// it up for leaveFreeFor.
+// Hold takes the address if the probe finds it free. If another host answers later, a node with a
+// lease keeps the address, and a node without one gives it up for leaveFreeFor.
 func (l *Link) Hold(ctx context.Context, current func() cluster.AddressClaim) (held bool, problem error) {
 	nic, err := findInterface(l.Prefix)
 	if err != nil {

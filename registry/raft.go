@@ -34,8 +34,8 @@ type Server struct {
 	Voter   bool
 }
 
-// IsNameless reports whether the server belongs to no member, and only its address is known.
-func (s Server) IsNameless() bool { return s.Node == s.Address }
+// isNameless reports whether the server belongs to no member, and only its address is known.
+func (s Server) isNameless() bool { return s.Node == s.Address }
 
 // identify names a server after the member that has its address. Any other server keeps the name
 // that gossip gives it, or else gets its address as a name.
@@ -340,7 +340,7 @@ func (c *Raft) RemovePeer(ctx context.Context, node string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	for _, s := range servers {
-		if s.Member || s.Node != node && !s.IsNameless() {
+		if s.Member || s.Node != node && !s.isNameless() {
 			continue
 		}
 		// By ID, because a new server may have taken the address by now.
