@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 )
 
 // CheckRemoval returns an error if the removal of a member could lose acknowledged commits. While
@@ -42,6 +43,20 @@ func (v View) StrayServers(addresses []string) []string {
 	return slices.DeleteFunc(slices.Clone(addresses), func(address string) bool {
 		return slices.ContainsFunc(v.Voters(), func(name string) bool { return v.Nodes[name].Address == address })
 	})
+}
+
+// WithdrawTime is how long a removed node has to stop its services. It needs Consul until then.
+const WithdrawTime = 30 * time.Second
+
+// OverdueRemovals returns the sorted names of the removed nodes whose WithdrawTime is over.
+func (v View) OverdueRemovals(now time.Time) (names []string) {
+	for name, tombstone := range v.Removed {
+		if now.Sub(tombstone.At) >= WithdrawTime {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 // StrayRemedy says how to remove one of the StrayServers.

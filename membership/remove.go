@@ -81,8 +81,8 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	return nil
 }
 
-var errUnfinished = errors.New("the node is no longer listed, but Consul may still count its vote, " +
-	"and the next failover may then fail; repeat the command")
+var errUnfinished = errors.New("the node is no longer listed, but Consul may still accept its tokens " +
+	"and count its vote; repeat the command")
 
 // unfinished adds errUnfinished to the error of a step after the tombstone.
 func unfinished(err error) error {
@@ -233,14 +233,11 @@ func (r Removal) saveFiles(ctx context.Context, n cluster.Node) error {
 	return r.WaitFiles(ctx, n, view.Leader.Node)
 }
 
-// withdrawTimeout is how long a reachable removed node has to stop its services.
-const withdrawTimeout = 30 * time.Second
-
 // withdraw waits until a reachable node has seen its removal and stopped, because it needs Consul
 // until then. An unreachable node learns of its removal when it returns. The removal continues even
 // if the node does not stop in time.
 func (r Removal) withdraw(ctx context.Context, n cluster.Node) error {
-	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.WithdrawTime)
 	defer cancel()
 	for missed := 0; missed < 3; {
 		var refused *api.Error
@@ -282,7 +279,7 @@ func (r Removal) expel(ctx context.Context, name string) error {
 // needs a few seconds to notice a dead host.
 func (r Removal) agentKeepsRunning(ctx context.Context, name string) (bool, error) {
 	const stall = 3 * time.Second // an agent that is only slow drops out of gossip, and returns
-	ctx, cancel := context.WithTimeout(ctx, withdrawTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.WithdrawTime)
 	defer cancel()
 	for seen := (time.Time{}); ; _ = wait.Sleep(ctx, retryEvery) {
 		// The token of a removed node lists no members. Its own agent runs as long as it answers.

@@ -68,7 +68,7 @@ func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
 	server.Close()
 	began := time.Now()
 	must(t, r.withdraw(t.Context(), removed))
-	if time.Since(began) >= withdrawTimeout {
+	if time.Since(began) >= cluster.WithdrawTime {
 		t.Error("the removal waited for a node that is down")
 	}
 }

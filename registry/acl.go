@@ -92,7 +92,7 @@ func rules(h Holder, n cluster.Node) string {
 		r.add("read", "node_prefix", "")
 		r.add("write", "agent", n.Name) // to rejoin other members to gossip
 		if manager {
-			r.is("operator", "write") // to transfer Raft leadership
+			r.is("operator", "write") // to transfer Raft leadership, and to finish a removal
 		}
 	case HolderFileSync, HolderJobRunner:
 		r.add("read", "key_prefix", prefix)

@@ -348,14 +348,50 @@ func (c *Raft) RemovePeer(ctx context.Context, node string) error {
 			return failed("remove Raft peer "+s.Node, err)
 		}
 	}
-	q := reading(ctx)
-	err = c.api.Agent().ForceLeaveOptions(node, api.ForceLeaveOpts{}, q)
-	if err != nil && !isStatus(err, http.StatusNotFound) && !isStatus(err, http.StatusInternalServerError) {
-		return failed("force "+node+" to leave", err)
+	if err := c.forceLeave(ctx, node); err != nil {
+		return err
 	}
 	_, err = c.api.Catalog().Deregister(&api.CatalogDeregistration{Node: node}, writing(ctx))
 	if err != nil {
 		return failed("deregister "+node, err)
+	}
+	return nil
+}
+
+// RemoveDeadServers removes the servers of these removed nodes from Raft and gossip, unless their
+// agents still run. It returns the nodes whose servers it has removed. Unlike RemovePeer, it leaves
+// nameless servers alone: after a revert of Consul, such a server can be a newer member's.
+func (c *Raft) RemoveDeadServers(ctx context.Context, nodes []string) (removed []string, err error) {
+	servers, err := c.Servers(ctx)
+	if err != nil {
+		return nil, err
+	}
+	running, err := (&Gossip{c.conn}).Running(ctx)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	for _, s := range servers {
+		if s.Member || !slices.Contains(nodes, s.Node) || slices.Contains(running, s.Node) {
+			continue
+		}
+		if err := c.api.Operator().RaftRemovePeerByID(s.ID, writing(ctx)); err != nil {
+			return removed, failed("remove Raft peer "+s.Node, err)
+		}
+		removed = append(removed, s.Node)
+		if err := c.forceLeave(ctx, s.Node); err != nil {
+			return removed, err
+		}
+	}
+	return removed, nil
+}
+
+// forceLeave succeeds also if gossip does not know the node.
+func (c *Raft) forceLeave(ctx context.Context, node string) error {
+	err := c.api.Agent().ForceLeaveOptions(node, api.ForceLeaveOpts{}, reading(ctx))
+	if err != nil && !isStatus(err, http.StatusNotFound) && !isStatus(err, http.StatusInternalServerError) {
+		return failed("force "+node+" to leave", err)
 	}
 	return nil
 }

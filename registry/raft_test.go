@@ -2,10 +2,12 @@ package registry_test
 
 import (
 	"context"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -43,6 +45,47 @@ func TestServerThatGossipForgotIsRemoved(t *testing.T) {
 	check(t, c.Store.RemoveNode(ctx, dead.Config.Name, first.Config.Name))
 	check(t, c.Store.AddNode(ctx, cluster.Node{Name: dead.Config.Name, Address: "127.10.1.224", Kind: cluster.Manager}))
 	remove("another", 2) // its name is in use again
+}
+
+// "nodes remove" was interrupted after its tombstone. consul-watcher's token finishes the removal.
+func TestDeadServerOfARemovedNodeIsRemoved(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	first := registrytest.Start(t, "127.10.1.231")
+	c := first.Client()
+	check(t, c.Raft.EnsureAutopilot(ctx))
+	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	running := registrytest.Join(t, "127.10.1.232", first.Config.Address)
+	dead := registrytest.Join(t, "127.10.1.233", first.Config.Address)
+	for _, s := range []*registrytest.Server{running, dead} {
+		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+	}
+	secrets := registry.Secrets{}
+	for _, h := range registry.Holders() {
+		secrets[h] = registry.NewSecret()
+	}
+	check(t, c.ACL.Grant(ctx, cluster.Node{Name: first.Config.Name, Kind: cluster.Manager}, secrets))
+	watcher, err := c.As(secrets[registry.HolderConsulWatcher])
+	check(t, err)
+	defer watcher.Close()
+
+	dead.Kill()
+	check(t, wait.Until(ctx, 200*time.Millisecond, func() (bool, error) {
+		names, err := c.Gossip.Running(ctx)
+		return !slices.Contains(names, dead.Config.Name), err
+	}))
+	for _, step := range []struct{ nodes, want []string }{
+		{nodes: []string{running.Config.Name}},
+		{[]string{running.Config.Name, dead.Config.Name}, []string{dead.Config.Name}},
+	} {
+		if got, err := watcher.Raft.RemoveDeadServers(ctx, step.nodes); err != nil || !slices.Equal(got, step.want) {
+			t.Fatalf("with the tombstones of %q: removed %q, want %q: %v", step.nodes, got, step.want, err)
+		}
+	}
+	if servers, err := c.Raft.Servers(ctx); err != nil || len(servers) != 2 {
+		t.Errorf("got the servers %+v, want two: %v", servers, err)
+	}
 }
 
 // Gossip keeps the name of a removed node, and Consul may list the next server at that address

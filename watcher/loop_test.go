@@ -36,6 +36,8 @@ type network struct {
 	campaigns int
 	lost      []string // members that gossip lists as failed, or not at all
 	joined    []string // addresses
+	strays    []string // addresses of servers that belong to no member
+	removals  []string // the nodes of each RemoveDeadServers
 }
 
 func (n *network) change(f func()) { n.mu.Lock(); defer n.mu.Unlock(); f() }
@@ -91,6 +93,17 @@ func (n *network) Transfer(_ context.Context, to string) error {
 func (n *network) Campaign(context.Context) error {
 	n.change(func() { n.campaigns++ })
 	return nil
+}
+
+func (n *network) Addresses(context.Context) ([]string, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return append([]string{"10.0.0.1", "10.0.0.2", "10.0.0.3"}, n.strays...), nil
+}
+
+func (n *network) RemoveDeadServers(_ context.Context, nodes []string) ([]string, error) {
+	n.change(func() { n.removals, n.strays = append(n.removals, nodes...), nil })
+	return nodes, nil
 }
 
 func (n *network) Running(context.Context) ([]string, error) {

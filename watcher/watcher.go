@@ -28,7 +28,7 @@ type Prober interface {
 	Probe(ctx context.Context, node cluster.Node) (reached []string, unusableLeader string, err error)
 }
 
-// Raft queries and moves Consul's leader.
+// Raft queries and moves Consul's leader, and removes servers.
 type Raft interface {
 	// LeaderHeard returns when the leader last contacted the local server. known is false if the agent
 	// knows no leader; the agent keeps reporting one for a while after losing it. An error means that
@@ -43,6 +43,10 @@ type Raft interface {
 	Transfer(ctx context.Context, toNode string) error
 	// Campaign makes the local server start an election, without the leader's help.
 	Campaign(ctx context.Context) error
+	// Addresses returns the IP addresses of the servers, as far as the local one knows them.
+	Addresses(ctx context.Context) ([]string, error)
+	// RemoveDeadServers removes the servers of these removed nodes, unless their agents still run.
+	RemoveDeadServers(ctx context.Context, nodes []string) (removed []string, err error)
 }
 
 // Gossip is the local Consul agent's member list.
@@ -120,6 +124,7 @@ type watcher struct {
 
 	mu       sync.Mutex // guards the fields below; never held during a network call
 	members  membership
+	view     cluster.View // the last one since the start
 	inFlight map[string]bool
 	contacts map[string]connectivity.Contact
 	reaches  map[string][]string // the voters that each peer says it reaches
@@ -175,6 +180,7 @@ func Run(ctx context.Context, o Options) error {
 	all.Go(func() { w.probe(ctx) })
 	all.Go(func() { w.gossip(ctx) })
 	all.Go(func() { w.tryLeader(ctx) })
+	all.Go(func() { w.finishRemovals(ctx) })
 	w.judge(ctx)
 	all.Wait()
 	w.busy.Wait()
@@ -239,7 +245,7 @@ func (w *watcher) onView(v cluster.View) {
 	w.mu.Lock()
 	changed := !sameMembers(w.members, members)
 	if v.Info != nil {
-		w.members = members
+		w.members, w.view = members, v
 	}
 	key, held := v.Elected, v.Leader
 	if w.active.from.IsZero() || key.Node != w.active.key.Node || key.Epoch != w.active.key.Epoch ||
