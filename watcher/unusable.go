@@ -52,13 +52,22 @@ const lossyWithin = time.Minute
 
 func (l lapses) next(now time.Time) lapses { return lapses{l[1], l[2], now} }
 
-// isLossy reports whether a voter keeps falling silent, while another one has not done so even
-// once. Without such a peer, the fault may be on this host. The caller holds w.mu.
-func (w *watcher) isLossy(now time.Time, voter string) bool {
+// meanLoss reports whether a voter keeps falling silent, while one of the voters that answer has
+// not done so even once. Without such a peer, the fault may be on this host.
+func (l lapses) meanLoss(now time.Time, answering []lapses) bool {
 	isRecent := func(lapse time.Time) bool { return now.Sub(lapse) < lossyWithin }
-	return isRecent(w.lapses[voter][0]) && slices.ContainsFunc(w.members.Voters, func(n cluster.Node) bool {
-		return w.contacts[n.Name].Result == connectivity.ProbeAnswered && !isRecent(w.lapses[n.Name][2])
-	})
+	return isRecent(l[0]) && slices.ContainsFunc(answering, func(peer lapses) bool { return !isRecent(peer[2]) })
+}
+
+// isLossy reports whether the link to a voter loses packets. The caller holds w.mu.
+func (w *watcher) isLossy(now time.Time, voter string) bool {
+	var answering []lapses
+	for _, n := range w.members.Voters {
+		if w.contacts[n.Name].Result == connectivity.ProbeAnswered {
+			answering = append(answering, w.lapses[n.Name])
+		}
+	}
+	return w.lapses[voter].meanLoss(now, answering)
 }
 
 // badLeader returns the leader if it answers no read, or if its link loses packets. Many reads
