@@ -38,7 +38,7 @@ type nodeRow struct {
 
 	Address cluster.AddressReport `json:"address,omitzero"` // the cluster's
 
-	position wal.Position // where its WAL ends
+	Position wal.Position `json:"position,omitzero"` // where its WAL ends
 }
 
 // columns lists the health columns of nodes list, each with the Consul checks that it sums up.
@@ -153,17 +153,17 @@ func printNodes(w io.Writer, rows []nodeRow) {
 // order: a later one can come from a minority or an aborted promotion.
 func printPositions(w io.Writer, rows []nodeRow, last wal.Timeline) {
 	rows = slices.DeleteFunc(slices.Clone(rows), func(r nodeRow) bool { return !r.Kind.HasDatabase() })
-	if slices.ContainsFunc(rows, func(r nodeRow) bool { return r.position.LSN != 0 && r.position.Timeline != last }) {
+	if slices.ContainsFunc(rows, func(r nodeRow) bool { return r.Position.LSN != 0 && r.Position.Timeline != last }) {
 		fmt.Fprintf(w, "The last active node wrote on timeline %d. A node on another one may lack commits, whatever its position.\n", last)
 		fmt.Fprintln(w, "The WAL of the managers ends here:")
 	} else {
-		slices.SortStableFunc(rows, func(a, b nodeRow) int { return cmp.Compare(b.position.LSN, a.position.LSN) })
+		slices.SortStableFunc(rows, func(a, b nodeRow) int { return cmp.Compare(b.Position.LSN, a.Position.LSN) })
 		fmt.Fprintln(w, "The WAL of the managers ends here, with the one that is furthest ahead first:")
 	}
 	for _, r := range rows {
 		end := "unknown"
-		if r.position.LSN != 0 {
-			end = r.position.String()
+		if r.Position.LSN != 0 {
+			end = r.Position.String()
 		}
 		fmt.Fprintf(w, "  %s: %s\n", r.Name, end)
 	}
@@ -190,7 +190,7 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 	}
 	if online {
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
-		row.Version, row.Warning, row.position = r.Version, r.Warning, r.Position
+		row.Version, row.Warning, row.Position = r.Version, r.Warning, r.Position
 		row.Address, row.PendingRestart = r.Address, r.Settings.PendingRestart
 		if r.Open && r.State == cluster.Active {
 			row.State = "active"

@@ -47,7 +47,7 @@ func (j *judge) host(n Node) {
 		case strings.Contains(output, cluster.HangHint):
 			remedy = "Check that understudy-postgres-helper runs, because it makes that write. " + remedy
 		}
-		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s: %s", n.Name, output).addCauses("storage")
+		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s %s", n.Name, output).addCauses("storage")
 	}
 	v := n.Report.Vitals
 	if v.StateLost {
