@@ -99,17 +99,6 @@ func (r Roots) WithHostConfig(h *node.Host) Roots {
 	return r
 }
 
-// Among returns the roots that are in a list of files.
-func (r Roots) Among(files []cluster.FileVersion) Roots {
-	among := Roots{r.dir, map[cluster.FilePath]*ignores.Patterns{}}
-	for _, f := range files {
-		if r.Has(f.Path) {
-			among.paths[f.Path] = r.paths[f.Path]
-		}
-	}
-	return among
-}
-
 // WithoutLinkedRoots returns the files, except a link in the place of a root. A daemon may have
 // forged that link, and systemd would follow it when it opens the daemon's sandbox.
 func (r Roots) WithoutLinkedRoots(files []cluster.FileVersion) []cluster.FileVersion {
@@ -118,7 +107,9 @@ func (r Roots) WithoutLinkedRoots(files []cluster.FileVersion) []cluster.FileVer
 
 // MissingFrom returns the roots that are not in a list of files, sorted.
 func (r Roots) MissingFrom(files []cluster.FileVersion) []cluster.FilePath {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.paths)), r.Among(files).Has)
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.paths)), func(root cluster.FilePath) bool {
+		return slices.ContainsFunc(files, func(f cluster.FileVersion) bool { return f.Path == root })
+	})
 }
 
 // Has reports whether a path is one of the roots.

@@ -30,13 +30,13 @@ func (r *Repository) List(ctx context.Context) (all []backups.FileBackup, err er
 	var snapshots []struct {
 		ID, Hostname string
 		Time         time.Time
-		Tags         []string
+		Tags, Paths  []string
 	}
 	if err := json.Unmarshal([]byte(out), &snapshots); err != nil {
 		return nil, fmt.Errorf("list the backups of files: %w", err)
 	}
 	for _, s := range snapshots {
-		b := backups.FileBackup{ID: s.ID, At: s.Time, Node: s.Hostname, Users: map[int]string{}, Groups: map[int]string{}}
+		b := backups.FileBackup{ID: s.ID, At: s.Time, Node: s.Hostname, Paths: s.Paths, Users: map[int]string{}, Groups: map[int]string{}}
 		for _, tag := range s.Tags {
 			readTag(&b, tag)
 		}

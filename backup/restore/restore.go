@@ -75,17 +75,16 @@ func (h *Host) walk() ([]cluster.FileVersion, error) {
 }
 
 // changes returns what turns this host's files into the wanted ones. It leaves out ignored files,
-// and the roots that only one side has. It removes no file that was ignored at the restored time,
-// nor one in a folder that was written by spareUntil.
+// and what only one side has under its roots. It removes no file that was ignored at the restored
+// time, nor one in a folder that was written by spareUntil.
 func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, spareUntil time.Time) (backups.Changes, error) {
 	roots, err := backup.RootsOf(h.Host)
 	if err != nil {
 		return backups.Changes{}, err
 	}
-	wanted = roots.WithoutLinkedRoots(wanted)
-	roots = roots.Among(wanted)
+	wanted = roots.Of(roots.WithoutLinkedRoots(wanted))
 	now, err := roots.Walk()
-	changes := backups.Diff(now, roots.Of(wanted)).Sparing(wanted, backup.MatchIgnored(ignored))
+	changes := backups.Diff(now, wanted).SparingUnsaved(wanted).Sparing(wanted, backup.MatchIgnored(ignored))
 	changes = changes.Sparing(wanted, h.temporaryConfig(wanted))
 	return changes.SparingOlder(wanted, h.folders(), spareUntil), err
 }

@@ -116,7 +116,8 @@ func (p *past) warnOfHeld(ctx context.Context) {
 // of files. A root may be in it only because a later backup or the present folder has that root.
 func (p *past) warnOfRoots(wanted []cluster.FileVersion) {
 	p.WarnOfUnlisted(wanted)
-	p.WarnOfUnsaved(p.listed[cluster.FilePath(p.point.Before.ID)])
+	before := p.point.Before
+	p.WarnOfUnsaved(backups.WithoutParents(p.listed[cluster.FilePath(before.ID)], p.rootsOf(before), nil))
 }
 
 func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error {
@@ -191,14 +192,29 @@ func (p *past) list(ctx context.Context, b backups.FileBackup) (l backups.Listin
 	return l, err
 }
 
-func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err error) {
+func (p *past) files(ctx context.Context) ([]cluster.FileVersion, error) {
+	files, err := p.filesAndParents(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return p.withRevisions(ctx, backups.WithoutParents(files, p.rootsOf(p.point.Before), p.rootsOf(p.point.After)))
+}
+
+// rootsOf returns the roots of a backup that list has read.
+func (p *past) rootsOf(b backups.FileBackup) []cluster.FilePath {
+	return b.RootsIn(p.listed[cluster.FilePath(b.ID)])
+}
+
+// filesAndParents returns the files of the point by the backups and the versions. It includes the
+// directories above the roots.
+func (p *past) filesAndParents(ctx context.Context) (files []cluster.FileVersion, err error) {
 	before, err := p.list(ctx, p.point.Before)
 	if err != nil {
 		return nil, err
 	}
 	// A backup that an operator has requested may have run while the application was still stopping.
 	if p.point.Before.IsExactAt(p.point.At) && !before.HasChangedMeanwhile() {
-		return p.withRevisions(ctx, slices.Clone(before.Files))
+		return slices.Clone(before.Files), nil
 	}
 	after, err := p.list(ctx, p.point.After)
 	if err != nil {
@@ -233,7 +249,7 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 		files, late = backups.WithMergedLate(p.point.At, files, present, versions)
 		p.inDoubt = slices.Compact(slices.Sorted(slices.Values(append(p.inDoubt, late...))))
 	}
-	return p.withRevisions(ctx, files)
+	return files, nil
 }
 
 // allVersions returns the versions of the managers and of the stage.

@@ -62,6 +62,9 @@ type FileBackup struct {
 	Users  map[int]string `json:"-"` // the names of the files' owners on Node
 	Groups map[int]string `json:"-"`
 
+	// Paths are the saved roots, as absolute paths on Node. See RootsIn.
+	Paths []string `json:"-"`
+
 	Ignored Ignored `json:"-"` // empty in backups of earlier builds
 
 	// Unmerged is set if the backup may lack files that only another node had, such as the last ones
@@ -292,6 +295,12 @@ func (c Changes) Sparing(wanted []cluster.FileVersion, spare func(cluster.FileVe
 		return !taken && !isBelowFile(f.Path, wants) && spare(f)
 	})
 	return c
+}
+
+// SparingUnsaved drops the removals that lie in no wanted directory. Nobody knows what was there.
+func (c Changes) SparingUnsaved(wanted []cluster.FileVersion) Changes {
+	wants := byPath(wanted)
+	return c.Sparing(wanted, func(f cluster.FileVersion) bool { return nearestAbove(f.Path, wants).Path == "" })
 }
 
 // Without drops the changes to some files, so that whatever has their names now stays as it is.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -45,4 +46,31 @@ func (r Roots) status(path string) cluster.ConfigStatus {
 		return r.Config[i]
 	}
 	return cluster.ConfigStatus{}
+}
+
+// RootsIn returns the roots of a backup, given its files. In dev mode, each of Paths begins with the
+// directory of the node, which the files lack. So the longest end that is listed counts.
+func (b FileBackup) RootsIn(listed []cluster.FileVersion) (roots []cluster.FilePath) {
+	for _, saved := range b.Paths {
+		var root cluster.FilePath
+		for _, f := range listed {
+			if len(f.Path) > len(root) && strings.HasSuffix(saved, string(f.Path)) {
+				root = f.Path
+			}
+		}
+		if root != "" {
+			roots = append(roots, root)
+		}
+	}
+	return roots
+}
+
+// WithoutParents drops the directories that two backups list only because they lead to a root. Their
+// other content was not saved, so a restore must not empty one that has become a root since.
+func WithoutParents(files []cluster.FileVersion, rootsBefore, rootsAfter []cluster.FilePath) []cluster.FileVersion {
+	roots := slices.Concat(rootsBefore, rootsAfter)
+	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
+		isBelow := func(root cluster.FilePath) bool { return root != f.Path && f.Path.Contains(root) }
+		return f.Mode.IsDir() && slices.ContainsFunc(roots, isBelow) && !isInFolder(f.Path, rootsBefore)
+	})
 }
