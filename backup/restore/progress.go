@@ -36,6 +36,10 @@ type Progress struct {
 
 	Damaged []cluster.FilePath `json:"damaged,omitempty"` // the files that the restore skips
 
+	// Inherited is set without a cluster if this restore has replaced an unfinished one that may have
+	// changed data. A cluster's record of the restore keeps that itself.
+	Inherited bool `json:"inherited,omitempty"`
+
 	Former *node.Record `json:"former,omitempty"` // the cluster that a snapshot replaces
 }
 
@@ -126,7 +130,11 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 	}
 	defer j.pg.Close()
 	if len(j.Done) == 0 {
-		if err := j.discard(); err != nil {
+		j.Inherited = j.Registry == nil && j.IsStopped(ctx)
+		if err := j.save(); err != nil { // first, so that no step counts as done without its result
+			return kept, err
+		}
+		if err := j.removePrepared(); err != nil {
 			return kept, err
 		}
 	}
@@ -182,6 +190,10 @@ func (h *Host) discard() error {
 	if err := os.RemoveAll(h.progressFile()); err != nil {
 		return err
 	}
+	return h.removePrepared()
+}
+
+func (h *Host) removePrepared() error {
 	return errors.Join(os.RemoveAll(h.wantedFile()), os.RemoveAll(string(h.stage())), h.removeScratch(h.preparedDir()))
 }
 

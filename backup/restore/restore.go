@@ -114,7 +114,7 @@ func (h *Host) IsStopped(ctx context.Context) bool {
 		return err != nil || view.Restore() != nil
 	}
 	p, _ := h.Unfinished()
-	return p != nil && (p.HasStopped() || p.IsTearingDown())
+	return p != nil && (p.HasStopped() || p.IsTearingDown() || p.Inherited)
 }
 
 func exists(path string) bool {

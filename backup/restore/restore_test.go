@@ -51,6 +51,28 @@ func TestDeletedDatabaseIsPreparedAgain(t *testing.T) {
 	run(func(context.Context) error { return nil }, nil, 2) // now it is missing because it is in place
 }
 
+// On a host without a cluster, a restore fails after it has replaced the database. The operator
+// tries another time, which fails early. "cluster start" must not get the mixed data.
+func TestSecondRestoreCannotCancelTheFirst(t *testing.T) {
+	h, from := newHost(t), &emptySource{}
+	open := func(context.Context) (source, error) { return from, nil }
+	pass, fail := func(context.Context) error { return nil }, func(context.Context) error { return syscall.EIO }
+	run := func() {
+		t.Helper()
+		j := &job{Host: h, open: open}
+		if _, err := j.run(t.Context(), append(j.prepare(), step{stepStop, pass}, step{stepDatabase, pass}, step{stepFiles, fail})); !errors.Is(err, syscall.EIO) {
+			t.Fatalf("got %v", err)
+		}
+	}
+	run()
+	from.filesErr = syscall.EIO
+	for range 2 {
+		if run(); !h.IsStopped(t.Context()) || h.Cancel(t.Context()) == nil {
+			t.Fatal("the host counts as unchanged")
+		}
+	}
+}
+
 // A daemon that was taken over can offer a link as the past of a listed path. systemd would follow
 // that link when it opens the daemon's sandbox.
 func TestAListedPathNeverBecomesALink(t *testing.T) {
