@@ -36,8 +36,8 @@ type Progress struct {
 
 	Damaged []cluster.FilePath `json:"damaged,omitempty"` // the files that the restore skips
 
-	// Inherited is set without a cluster if this restore has replaced an unfinished one that may have
-	// changed data. A cluster's record of the restore keeps that itself.
+	// Inherited is set without a cluster if this restore has replaced an unfinished one that may
+	// have changed data. A cluster's record of the restore keeps that itself.
 	Inherited bool `json:"inherited,omitempty"`
 
 	Former *node.Record `json:"former,omitempty"` // the cluster that a snapshot replaces

@@ -48,8 +48,8 @@ func (r Roots) status(path string) cluster.ConfigStatus {
 	return cluster.ConfigStatus{}
 }
 
-// RootsIn returns the roots of a backup, given its files. In dev mode, each of Paths begins with the
-// directory of the node, which the files lack. So the longest end that is listed counts.
+// RootsIn returns the roots of a backup, given its files. In dev mode, each of Paths begins with
+// the directory of the node, which the files lack. So the longest end that is listed counts.
 func (b FileBackup) RootsIn(listed []cluster.FileVersion) (roots []cluster.FilePath) {
 	for _, saved := range b.Paths {
 		var root cluster.FilePath
@@ -65,8 +65,8 @@ func (b FileBackup) RootsIn(listed []cluster.FileVersion) (roots []cluster.FileP
 	return roots
 }
 
-// WithoutParents drops the directories that two backups list only because they lead to a root. Their
-// other content was not saved, so a restore must not empty one that has become a root since.
+// WithoutParents drops the directories that two backups list only because they lead to a root.
+// Their other content was not saved, so a restore must not empty one that has become a root since.
 func WithoutParents(files []cluster.FileVersion, rootsBefore, rootsAfter []cluster.FilePath) []cluster.FileVersion {
 	roots := slices.Concat(rootsBefore, rootsAfter)
 	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
