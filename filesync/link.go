@@ -256,7 +256,8 @@ func (l *link) IndexUpdate(_ protocol.Connection, update *protocol.IndexUpdate) 
 		if err != nil {
 			return err
 		}
-		if f.patterns.Ignores(e.Name, e.IsDir() || e.State != replica.Present) {
+		// Nothing is taken from a runner, and it could choose a name that takes hours to match.
+		if !l.peer.runner && f.patterns.Ignores(e.Name, e.IsDir() || e.State != replica.Present) {
 			e = &replica.Entry{Name: e.Name}
 		}
 		entries = append(entries, e)

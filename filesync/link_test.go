@@ -1,9 +1,13 @@
 package filesync
 
 import (
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/syncthing/syncthing/lib/protocol"
+
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
@@ -31,4 +35,24 @@ func TestAChangeBehindALongScanCountsAsLag(t *testing.T) {
 		a.write("invoice", "1")
 		return a.engine.Report().Peers["b"].Unhashed > 0
 	})
+}
+
+// The ignore patterns need hours for this name. A removal waits until the link has ended, and no
+// later view is applied meanwhile.
+func TestARunnerCannotOutlastItsRemoval(t *testing.T) {
+	st, s := newTestNodes(t, "a", "runner")
+	a, runner := s[0], s[1]
+	st.activate("a", 1)
+	a.run()
+	runner.run()
+	a.sendTo(runner)
+	name := strings.Repeat("x.sync-conflict-20260101-000000-00000000.ignored/", 100_000) + "x"
+	file := protocol.FileInfo{Name: name + ".sync-conflict-20260101-000000-00000000.ignored", Deleted: true}
+	bep := runner.engine.network.all()["a"].link.Load().bep
+	for _, files := range [][]protocol.FileInfo{{file}, nil, nil} { // the last call waits until the first is sent
+		must(t, bep.IndexUpdate(t.Context(), &protocol.IndexUpdate{Folder: "data", Files: files}))
+	}
+	time.Sleep(100 * time.Millisecond) // for a to read it
+	st.change(func(v *cluster.View) { delete(v.Nodes, "runner") })
+	eventually(t, "a has dropped the runner", func() bool { return len(a.engine.network.all()) == 0 })
 }
