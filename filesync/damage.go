@@ -41,7 +41,7 @@ func (f *folder) readForPeer(name string, r *protocol.Request) ([]byte, error) {
 	data, err := readBlock(root, name, r.Offset, r.Size)
 	if err == nil && scanner.Validate(data, r.Hash, 0) {
 		f.with(func(*replica.Replica) {
-			if f.damaged[name].offset == r.Offset {
+			if d, found := f.damaged[name]; found && d.offset == r.Offset && hasBlock(e, r) {
 				delete(f.damaged, name)
 			}
 		})

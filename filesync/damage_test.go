@@ -1,10 +1,13 @@
 package filesync
 
 import (
+	"crypto/sha256"
 	"os"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/syncthing/syncthing/lib/protocol"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/tree"
@@ -64,6 +67,26 @@ func TestADamagedFileIsNamed(t *testing.T) {
 				t.Errorf("b has %q, and a warns %q", got, warnings)
 			}
 		})
+	}
+}
+
+// A runner can read the damaged data, so it can ask for the block by its new hash, or by none.
+func TestARunnerCannotHideDamage(t *testing.T) {
+	_, a, b := pair(t)
+	b.stop()
+	a.write("photo", "good")
+	a.sendTo()
+	a.stop()
+	a.rot("photo", "g00d")
+	a.run()
+	a.sendTo()
+	good, damaged := sha256.Sum256([]byte("good")), sha256.Sum256([]byte("g00d"))
+	for _, hash := range [][]byte{good[:], damaged[:], nil} {
+		_, err := a.engine.folders[0].readForPeer("photo", &protocol.Request{Size: 4, Hash: hash})
+		must(t, err)
+		if len(a.engine.damageConditions()) != 1 {
+			t.Fatalf("a does not warn after a request for the hash %x", hash)
+		}
 	}
 }
 
