@@ -120,6 +120,9 @@ func (c *Client) Report(ctx context.Context, n cluster.Node) (r cluster.Report, 
 	if err = c.call(ctx, http.MethodGet, n, "node", nil, &r); err != nil || n.Kind == cluster.Manager {
 		return r, err
 	}
+	if !n.Kind.HasDatabase() && r.ClaimsManagerRole() {
+		return cluster.Report{}, fmt.Errorf("%s is a %s, but reports the role of a manager", n.Name, n.Kind)
+	}
 	// Package json reads times that it cannot write. One would break the output for all nodes.
 	if err := json.NewEncoder(io.Discard).Encode(r); err != nil {
 		return cluster.Report{}, fmt.Errorf("the report of %s is invalid: %w", n.Name, err)

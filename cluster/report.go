@@ -138,6 +138,15 @@ func (r Report) Role() Role {
 	return RoleNone
 }
 
+// ClaimsManagerRole reports whether r shows a role that a runner or a witness never has.
+func (r Report) ClaimsManagerRole() bool {
+	switch r.State {
+	case "", Joining, RunnerState, WitnessState, Leaving:
+		return r.Open || r.Mode != Closed || r.Address.Held
+	}
+	return true
+}
+
 // Unit is the status of one of the application's systemd units.
 type Unit struct {
 	Name    string `json:"name"`
