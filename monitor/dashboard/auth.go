@@ -59,6 +59,10 @@ type gate struct {
 	hashing  sync.Mutex // one password at a time: each takes a core and 19 MiB
 	// turns lets only one request of each address wait for hashing, so that none delays the others.
 	turns *lru.Cache[netip.Prefix, *sync.Mutex]
+	// All addresses that have never sent a right password share one more turn, because a stranger may
+	// have any number of them.
+	known     *lru.Cache[netip.Prefix, bool]
+	strangers sync.Mutex
 
 	failureEvery time.Duration
 }
@@ -67,8 +71,9 @@ func newGate(users func(context.Context) map[string]cluster.User, log *slog.Logg
 	sessions, _ := lru.New[string, session](maxSessions) // fails only for a size of zero
 	failures, _ := lru.New[netip.Prefix, *rate.Limiter](maxAddresses)
 	turns, _ := lru.New[netip.Prefix, *sync.Mutex](maxAddresses)
+	known, _ := lru.New[netip.Prefix, bool](maxAddresses)
 	log = logs.Throttle(log, 2*maxFailures) // a stranger may have any number of addresses
-	return &gate{users: users, log: log, sessions: sessions, failures: failures, turns: turns, failureEvery: failureEvery}
+	return &gate{users: users, log: log, sessions: sessions, failures: failures, turns: turns, known: known, failureEvery: failureEvery}
 }
 
 // verify checks a password.
@@ -89,6 +94,10 @@ func (g *gate) verify(r *http.Request, name, secret string) (person, error) {
 	}
 	turn.Lock()
 	defer turn.Unlock()
+	if !g.known.Contains(network) {
+		g.strangers.Lock()
+		defer g.strangers.Unlock()
+	}
 	g.hashing.Lock()
 	defer g.hashing.Unlock()
 	if isBlocked() || r.Context().Err() != nil { // it may have waited behind its own failures
@@ -96,6 +105,7 @@ func (g *gate) verify(r *http.Request, name, secret string) (person, error) {
 	}
 	if password.Matches(user.Hash, secret) {
 		if now := g.users(r.Context())[name]; now.Hash == user.Hash { // it may have changed during the wait
+			g.known.Add(network, true)
 			return person{name, now}, nil
 		}
 	}

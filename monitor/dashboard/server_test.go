@@ -208,6 +208,36 @@ func TestBusyAddressDoesNotDelayOthers(t *testing.T) {
 	}
 }
 
+// A profile gives up after 3 s, and one IPv6 prefix has thousands of networks.
+func TestManyAddressesDoNotDelayAKnownUser(t *testing.T) {
+	const networks = 64
+	g := newFixture(State{}).gate
+	verify := func(ctx context.Context, from, secret string) error {
+		_, err := g.verify((&http.Request{RemoteAddr: from + ":1234"}).WithContext(ctx), "anna", secret)
+		return err
+	}
+	if err := verify(t.Context(), "10.0.0.9", "right"); err != nil {
+		t.Fatal(err)
+	}
+	var done sync.WaitGroup
+	ctx, cancel := context.WithCancel(t.Context())
+	defer done.Wait()
+	defer cancel()
+	for i := range networks {
+		done.Go(func() { _ = verify(ctx, fmt.Sprintf("[2001:db8:0:%x::1]", i), "guess") })
+	}
+	for g.turns.Len() <= networks { // until all have arrived
+		time.Sleep(time.Millisecond)
+	}
+	before := g.failures.Len()
+	if err := verify(ctx, "10.0.0.9", "right"); err != nil {
+		t.Fatal(err)
+	}
+	if ahead := g.failures.Len() - before; ahead > networks/4 {
+		t.Errorf("the operator waited for the guesses of %d networks", ahead)
+	}
+}
+
 // A request can wait long for its turn to hash.
 func TestUserIsReadAgainAfterHashing(t *testing.T) {
 	hash := password.Hash("right")
