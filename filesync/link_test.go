@@ -49,7 +49,7 @@ func TestARunnerCannotOutlastItsRemoval(t *testing.T) {
 	name := strings.Repeat("x.sync-conflict-20260101-000000-00000000.ignored/", 100_000) + "x"
 	file := protocol.FileInfo{Name: name + ".sync-conflict-20260101-000000-00000000.ignored", Deleted: true}
 	bep := runner.engine.network.all()["a"].link.Load().bep
-	for _, files := range [][]protocol.FileInfo{{file}, nil, nil} { // the last call waits until the first is sent
+	for _, files := range [][]protocol.FileInfo{{file}, nil, nil} { // nil waits until the name is sent
 		must(t, bep.IndexUpdate(t.Context(), &protocol.IndexUpdate{Folder: "data", Files: files}))
 	}
 	time.Sleep(100 * time.Millisecond) // for a to read it
