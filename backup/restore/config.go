@@ -30,7 +30,7 @@ func (p *past) withRevisions(ctx context.Context, files []cluster.FileVersion) (
 			continue
 		}
 		root := cluster.FilePath(etc.Path)
-		p.inDoubt = slices.DeleteFunc(p.inDoubt, root.Contains)
+		p.inDoubt, p.revised = slices.DeleteFunc(p.inDoubt, root.Contains), append(p.revised, root)
 		files = slices.DeleteFunc(files, func(f cluster.FileVersion) bool { return root.Contains(f.Path) })
 		for _, f := range r.Files {
 			files = append(files, p.versionOf(r, f))

@@ -121,10 +121,7 @@ func (p *past) extractDatabase(ctx context.Context, e Extract, got *Extracted) e
 func (p *past) extractFiles(ctx context.Context, e Extract, got *Extracted) error {
 	only, dir := e.Path, got.Files
 	p.warnOfHeld(ctx)
-	files, err := p.filesAndParents(ctx)
-	if err == nil {
-		files, err = p.withRevisions(ctx, files)
-	}
+	files, err := p.files(ctx)
 	if err != nil {
 		return err
 	}

@@ -31,8 +31,9 @@ type Progress struct {
 
 	UndoAt time.Time `json:"undo_at,omitzero"` // see Kept
 
-	Ignored    []backups.Ignored `json:"ignored,omitempty"`    // of the source
-	SpareUntil time.Time         `json:"spare_until,omitzero"` // see past.spareUntil
+	Ignored    []backups.Ignored  `json:"ignored,omitempty"`    // of the source
+	SpareUntil time.Time          `json:"spare_until,omitzero"` // see past.spareUntil
+	Saved      []cluster.FilePath `json:"saved,omitempty"`      // see past.saved
 
 	Damaged []cluster.FilePath `json:"damaged,omitempty"` // the files that the restore skips
 

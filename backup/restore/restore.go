@@ -75,16 +75,16 @@ func (h *Host) walk() ([]cluster.FileVersion, error) {
 }
 
 // changes returns what turns this host's files into the wanted ones. It leaves out ignored files,
-// and what only one side has under its roots. It removes no file that was ignored at the restored
-// time, nor one in a folder that was written by spareUntil.
-func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, spareUntil time.Time) (backups.Changes, error) {
+// and those outside this host's roots. It removes no file outside the saved roots, none that was
+// ignored at the restored time, and none in a folder that was written by spareUntil.
+func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, spareUntil time.Time, saved []cluster.FilePath) (backups.Changes, error) {
 	roots, err := backup.RootsOf(h.Host)
 	if err != nil {
 		return backups.Changes{}, err
 	}
 	wanted = roots.Of(roots.WithoutLinkedRoots(wanted))
 	now, err := roots.Walk()
-	changes := backups.Diff(now, wanted).SparingUnsaved(wanted).Sparing(wanted, backup.MatchIgnored(ignored))
+	changes := backups.Diff(now, wanted).SparingUnsaved(wanted, saved).Sparing(wanted, backup.MatchIgnored(ignored))
 	changes = changes.Sparing(wanted, h.temporaryConfig(wanted))
 	return changes.SparingOlder(wanted, h.folders(), spareUntil), err
 }
@@ -175,9 +175,9 @@ func (j *job) choose(ctx context.Context) (from source, wanted []cluster.FileVer
 	}
 	j.Ignored = from.ignored()
 	if p, ok := from.(*past); ok {
-		j.SpareUntil = p.spareUntil()
+		j.SpareUntil, j.Saved = p.spareUntil(), p.saved()
 	}
-	changes, err = j.changes(wanted, j.Ignored, j.SpareUntil)
+	changes, err = j.changes(wanted, j.Ignored, j.SpareUntil, j.Saved)
 	return from, wanted, changes, err
 }
 
@@ -246,7 +246,7 @@ func (j *job) replaceFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	changes, err := j.changes(wanted, j.Ignored, j.SpareUntil)
+	changes, err := j.changes(wanted, j.Ignored, j.SpareUntil, j.Saved)
 	changes = changes.Without(j.Damaged)
 	if err == nil && len(j.stage().lacks(changes.Write)) > 0 { // a file has changed since
 		var from source
@@ -314,7 +314,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	from.warnOfHeld(ctx)
 	from.warnOfLostVersions()
 	from.warnOfRoots(wanted)
-	changes, err := h.changes(wanted, from.ignored(), from.spareUntil())
+	changes, err := h.changes(wanted, from.ignored(), from.spareUntil(), from.saved())
 	plan := Plan{Point: from.point, Changes: changes, InDoubt: from.listedInDoubt(changes)}
 	if err != nil || h.Registry != nil {
 		return plan, err

@@ -80,7 +80,7 @@ func TestAListedPathNeverBecomesALink(t *testing.T) {
 	h.Config.Etc = []config.EtcPath{{Path: "/etc/app"}}
 	must(t, os.MkdirAll(h.Layout.Root+"/etc/app", 0o755))
 	link := cluster.FileVersion{File: cluster.File{Path: "/etc/app"}, Mode: fs.ModeSymlink | fs.ModePerm, Target: "/etc/cron.d"}
-	changes, err := h.changes([]cluster.FileVersion{link}, nil, time.Time{})
+	changes, err := h.changes([]cluster.FileVersion{link}, nil, time.Time{}, nil)
 	must(t, err)
 	if len(changes.Write)+len(changes.Remove) > 0 {
 		t.Errorf("the restore would make these changes: %+v", changes)

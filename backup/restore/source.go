@@ -44,6 +44,7 @@ type past struct {
 	listed  map[cluster.FilePath][]cluster.FileVersion // the backups that files has read, by ID
 	inDoubt []cluster.FilePath                         // as files has found
 	unkept  []cluster.FileVersion                      // likewise
+	revised []cluster.FilePath                         // the paths under config: that files has taken from a revision
 }
 
 // find returns the source for a time. reg is nil if no cluster can say which timelines are its own.
@@ -116,8 +117,8 @@ func (p *past) warnOfHeld(ctx context.Context) {
 // of files. A root may be in it only because a later backup or the present folder has that root.
 func (p *past) warnOfRoots(wanted []cluster.FileVersion) {
 	p.WarnOfUnlisted(wanted)
-	before := p.point.Before
-	p.WarnOfUnsaved(backups.WithoutParents(p.listed[cluster.FilePath(before.ID)], p.rootsOf(before), nil))
+	listed := p.listed[cluster.FilePath(p.point.Before.ID)]
+	p.WarnOfUnsaved(backups.Under(p.point.Before.RootsIn(listed), listed))
 }
 
 func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error {
@@ -192,29 +193,14 @@ func (p *past) list(ctx context.Context, b backups.FileBackup) (l backups.Listin
 	return l, err
 }
 
-func (p *past) files(ctx context.Context) ([]cluster.FileVersion, error) {
-	files, err := p.filesAndParents(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return p.withRevisions(ctx, backups.WithoutParents(files, p.rootsOf(p.point.Before), p.rootsOf(p.point.After)))
-}
-
-// rootsOf returns the roots of a backup that list has read.
-func (p *past) rootsOf(b backups.FileBackup) []cluster.FilePath {
-	return b.RootsIn(p.listed[cluster.FilePath(b.ID)])
-}
-
-// filesAndParents returns the files of the point by the backups and the versions. It includes the
-// directories above the roots.
-func (p *past) filesAndParents(ctx context.Context) (files []cluster.FileVersion, err error) {
+func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err error) {
 	before, err := p.list(ctx, p.point.Before)
 	if err != nil {
 		return nil, err
 	}
 	// A backup that an operator has requested may have run while the application was still stopping.
 	if p.point.Before.IsExactAt(p.point.At) && !before.HasChangedMeanwhile() {
-		return slices.Clone(before.Files), nil
+		return p.withRevisions(ctx, slices.Clone(before.Files))
 	}
 	after, err := p.list(ctx, p.point.After)
 	if err != nil {
@@ -249,7 +235,7 @@ func (p *past) filesAndParents(ctx context.Context) (files []cluster.FileVersion
 		files, late = backups.WithMergedLate(p.point.At, files, present, versions)
 		p.inDoubt = slices.Compact(slices.Sorted(slices.Values(append(p.inDoubt, late...))))
 	}
-	return files, nil
+	return p.withRevisions(ctx, files)
 }
 
 // allVersions returns the versions of the managers and of the stage.
@@ -292,6 +278,16 @@ func (p *past) warnOfLostVersions() {
 // ignored has the patterns of both backups, because they may have changed at any time between them.
 func (p *past) ignored() []backups.Ignored {
 	return []backups.Ignored{p.point.Before.Ignored, p.point.After.Ignored}
+}
+
+// saved returns the roots that the backup before or a revision covers. Elsewhere, a file that was
+// changed after the time looks like a new one. Without a backup before, it returns nil.
+func (p *past) saved() []cluster.FilePath {
+	before := p.point.Before
+	if before.ID == "" {
+		return nil
+	}
+	return append(before.RootsIn(p.listed[cluster.FilePath(before.ID)]), p.revised...)
 }
 
 // spareUntil returns the restored time if the result of files may lack files of that time, or else

@@ -130,7 +130,7 @@ func TestRestoreKeepsAFileThatWasMergedLate(t *testing.T) {
 		work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
 	wanted, err := from.files(ctx)
 	must(t, err)
-	changes, err := h.changes(wanted, nil, from.spareUntil())
+	changes, err := h.changes(wanted, nil, from.spareUntil(), from.saved())
 	must(t, errors.Join(err, install(h.Layout.Root, changes, from.work, t.TempDir(), func(string) {})))
 	if doubt := from.listedInDoubt(changes); !exists(late) || exists(later) || !slices.Equal(doubt, []cluster.FilePath{"/data/new/merged late"}) {
 		t.Errorf("the late file stays: %t; the later one: %t; in doubt: %q", exists(late), exists(later), doubt)
@@ -156,7 +156,7 @@ func TestPlanWarnsOfRootsThatBackupLacks(t *testing.T) {
 	dir := func(p cluster.FilePath) cluster.FileVersion {
 		return cluster.FileVersion{File: cluster.File{Path: p}, Mode: os.ModeDir}
 	}
-	from := &past{Host: h, point: backup.Point{Before: backups.FileBackup{ID: "1"}},
+	from := &past{Host: h, point: backup.Point{Before: backups.FileBackup{ID: "1", Paths: []string{"/old"}}},
 		listed: map[cluster.FilePath][]cluster.FileVersion{"1": {dir("/etc"), dir("/old")}}}
 	from.warnOfRoots([]cluster.FileVersion{dir("/new"), dir("/old")})
 	if said := h.Show.(*notes).text; !strings.Contains(said, "lacks /new,") || !strings.Contains(said, "lacks /etc/app,") || strings.Contains(said, "/old") {
@@ -217,7 +217,7 @@ func TestRestoreKeepsTemporaryFilesUnderConfig(t *testing.T) {
 	for _, name := range []string{"/data/a~", "/etc/app/a~", "/etc/app/d.dpkg-old/a", "/etc/app/new/a~"} {
 		must(t, os.WriteFile(h.Layout.Root+name, nil, 0o644))
 	}
-	changes, err := h.changes(wanted, nil, time.Time{})
+	changes, err := h.changes(wanted, nil, time.Time{}, nil)
 	must(t, err)
 	var removed []string
 	for _, f := range changes.Remove {

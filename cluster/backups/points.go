@@ -297,10 +297,13 @@ func (c Changes) Sparing(wanted []cluster.FileVersion, spare func(cluster.FileVe
 	return c
 }
 
-// SparingUnsaved drops the removals that lie in no wanted directory. Nobody knows what was there.
-func (c Changes) SparingUnsaved(wanted []cluster.FileVersion) Changes {
+// SparingUnsaved drops the removals that lie in no wanted directory, or under none of the saved
+// roots if those are known. Nobody knows what was there.
+func (c Changes) SparingUnsaved(wanted []cluster.FileVersion, saved []cluster.FilePath) Changes {
 	wants := byPath(wanted)
-	return c.Sparing(wanted, func(f cluster.FileVersion) bool { return nearestAbove(f.Path, wants).Path == "" })
+	return c.Sparing(wanted, func(f cluster.FileVersion) bool {
+		return nearestAbove(f.Path, wants).Path == "" || len(saved) > 0 && !isInFolder(f.Path, saved)
+	})
 }
 
 // Without drops the changes to some files, so that whatever has their names now stays as it is.

@@ -65,12 +65,8 @@ func (b FileBackup) RootsIn(listed []cluster.FileVersion) (roots []cluster.FileP
 	return roots
 }
 
-// WithoutParents drops the directories that two backups list only because they lead to a root.
-// Their other content was not saved, so a restore must not empty one that has become a root since.
-func WithoutParents(files []cluster.FileVersion, rootsBefore, rootsAfter []cluster.FilePath) []cluster.FileVersion {
-	roots := slices.Concat(rootsBefore, rootsAfter)
-	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
-		isBelow := func(root cluster.FilePath) bool { return root != f.Path && f.Path.Contains(root) }
-		return f.Mode.IsDir() && slices.ContainsFunc(roots, isBelow) && !isInFolder(f.Path, rootsBefore)
-	})
+// Under returns the files that are one of the roots, or lie below one. restic also lists the
+// directories above a root, but has not saved their other content.
+func Under(roots []cluster.FilePath, files []cluster.FileVersion) []cluster.FileVersion {
+	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return !isInFolder(f.Path, roots) })
 }
