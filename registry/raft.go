@@ -366,14 +366,18 @@ func (c *Raft) RemoveDeadServers(ctx context.Context, nodes []string) (removed [
 	if err != nil {
 		return nil, err
 	}
-	running, err := (&Gossip{c.conn}).Running(ctx)
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	agents, err := c.members(ctx)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
 	for _, s := range servers {
-		if s.Member || !slices.Contains(nodes, s.Node) || slices.Contains(running, s.Node) {
+		// By ID, because gossip may name a server after a removed node that had the same address.
+		runs := slices.ContainsFunc(agents, func(a api.AgentMember) bool {
+			return a.Tags["id"] == s.ID && (a.Status == serfAlive || a.Status == serfLeaving)
+		})
+		if s.Member || !slices.Contains(nodes, s.Node) || runs {
 			continue
 		}
 		if err := c.api.Operator().RaftRemovePeerByID(s.ID, writing(ctx)); err != nil {

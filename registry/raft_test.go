@@ -86,6 +86,16 @@ func TestDeadServerOfARemovedNodeIsRemoved(t *testing.T) {
 	if servers, err := c.Raft.Servers(ctx); err != nil || len(servers) != 2 {
 		t.Errorf("got the servers %+v, want two: %v", servers, err)
 	}
+
+	// Consul picks either name for the next server at that address. After a revert it is no member.
+	next := dead.Config
+	next.Name, next.DataDir = "successor", t.TempDir()
+	registrytest.StartWith(t, next)
+	for range 100 {
+		if got, err := watcher.Raft.RemoveDeadServers(ctx, []string{dead.Config.Name}); err != nil || len(got) > 0 {
+			t.Fatalf("removed the running successor as %q: %v", got, err)
+		}
+	}
 }
 
 // Gossip keeps the name of a removed node, and Consul may list the next server at that address
