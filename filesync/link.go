@@ -29,6 +29,9 @@ const (
 	// readyLabel marks a folder that works, and whose whole index has been sent. The epoch that
 	// the sender knows follows it.
 	readyLabel = "ready in epoch "
+	// startingLabel marks a folder that is not ready yet, and has not failed. Older versions take it
+	// for one that is not ready.
+	startingLabel = "starting"
 	// scanningLabel follows the epoch while the index lacks changes that take long to read.
 	scanningLabel = ", scanning"
 	// unmergedLabel is followed by NAME@EPOCH for each node whose last files may be missing. The
@@ -39,7 +42,7 @@ const (
 )
 
 // link speaks the Block Exchange Protocol with one peer. Each side announces its whole index and
-// then every change. The heartbeat is a ClusterConfig message that lists the ready folders.
+// then every change. The heartbeat is a ClusterConfig message that lists the folders that work.
 type link struct {
 	engine  *Engine
 	peer    *peer
@@ -51,6 +54,8 @@ type link struct {
 	ended   chan struct{} // closed when no more announcements arrive
 	sending sync.WaitGroup
 	tops    atomic.Pointer[map[string]top] // in the last heartbeat, by the ID of the folder
+
+	starting atomic.Pointer[[]string] // the IDs of the folders with startingLabel in that heartbeat
 }
 
 func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
@@ -60,7 +65,11 @@ func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
 	frames := &frameReader{from: timeoutReader{conn}}
 	l.bep = protocol.NewConnection(id, frames, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)
 	l.bep.Start()
-	l.bep.ClusterConfig(&protocol.ClusterConfig{}, nil) // the protocol begins with one
+	var first protocol.ClusterConfig // the protocol begins with one
+	for _, f := range e.folders {
+		first.Folders = f.appendStarting(first.Folders)
+	}
+	l.bep.ClusterConfig(&first, nil)
 	l.sending.Go(l.keepAlive)
 	for _, f := range e.folders {
 		f.update(func(r *replica.Replica) { r.Connect(p.name, p.runner, time.Now()) })
@@ -112,17 +121,19 @@ func (l *link) send() {
 	for due := true; ; {
 		changed := l.engine.changed.next()
 		role := l.engine.role.get()
-		var ready []protocol.Folder
+		var folders []protocol.Folder
 		for _, f := range l.engine.folders {
 			if scanning := f.isScanningLong(); l.announce(f) {
-				ready = append(ready, protocol.Folder{ID: f.ID, Label: f.label(role, scanning)})
+				folders = append(folders, protocol.Folder{ID: f.ID, Label: f.label(role, scanning)})
+			} else {
+				folders = f.appendStarting(folders)
 			}
 		}
 		// A new epoch cannot wait for the next tick: a host that shuts down may be gone by then.
-		if due || !slices.EqualFunc(ready, last, sameLabel) {
-			l.bep.ClusterConfig(&protocol.ClusterConfig{Folders: ready}, nil)
+		if due || !slices.EqualFunc(folders, last, sameLabel) {
+			l.bep.ClusterConfig(&protocol.ClusterConfig{Folders: folders}, nil)
 		}
-		last, due = ready, false
+		last, due = folders, false
 		select {
 		case <-l.ended:
 			return
@@ -131,6 +142,14 @@ func (l *link) send() {
 			due = true
 		}
 	}
+}
+
+// appendStarting adds a folder that is not ready to a heartbeat, unless it fails.
+func (f *folder) appendStarting(list []protocol.Folder) []protocol.Folder {
+	if _, problem := f.state(); problem != nil {
+		return list
+	}
+	return append(list, protocol.Folder{ID: f.ID, Label: startingLabel})
 }
 
 func sameLabel(a, b protocol.Folder) bool { return a.ID == b.ID && a.Label == b.Label }
@@ -213,7 +232,12 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 	<-l.opened
 	l.receiveTops(config.Folders) // first, or a wait could miss the top of a folder that is ready
 	beat, readyFolders := heartbeat{at: time.Now()}, map[string]bool{}
+	var starting []string
 	for _, c := range config.Folders {
+		if c.Label == startingLabel {
+			starting = append(starting, c.ID)
+			continue
+		}
 		_, err := fmt.Sscanf(c.Label, readyLabel+"%d", &beat.epoch)
 		readyFolders[c.ID] = err == nil
 		if l.engine.folder(c.ID) == nil {
@@ -236,6 +260,7 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 			p.SetReady(ready)
 		})
 	}
+	l.starting.Store(&starting)
 	if all {
 		l.peer.heard.Store(&beat)
 	}

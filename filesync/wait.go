@@ -1,13 +1,11 @@
 package filesync
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
@@ -241,47 +239,4 @@ func (e *Engine) describeLag(nodes []string) string {
 		parts = append(parts, c.message)
 	}
 	return strings.Join(parts, "; ")
-}
-
-// Drain waits until the active node has this node's files. If this node is still the active one,
-// or cannot reach it, any manager will do. Drain gives up on a folder that does not work here, or
-// that works on no connected manager.
-func (e *Engine) Drain(ctx context.Context) (err error) {
-	if e.opts.Runner {
-		return nil
-	}
-	for _, f := range e.folders {
-		err = cmp.Or(err, e.drain(ctx, f))
-	}
-	if err != nil || len(e.folders) < 2 {
-		return err
-	}
-	return e.drain(ctx, e.folders...) // a file may have moved into a folder that was done
-}
-
-func (e *Engine) drain(ctx context.Context, folders ...*folder) error {
-	for {
-		nodes := slices.DeleteFunc(e.network.managers(), func(name string) bool { return !canSend(folders, name) })
-		if active := e.role.get().active; canSend(folders, active) {
-			nodes = []string{active}
-		}
-		if len(nodes) == 0 {
-			return nil
-		}
-		try, cancel := context.WithTimeout(ctx, 2*time.Second)
-		err := e.wait(try, cluster.FilesWait{Count: 1, Nodes: nodes}, folders)
-		cancel()
-		if !errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
-			return err
-		}
-	}
-}
-
-// canSend reports whether the folders are scanned and work, here and on a connected peer.
-func canSend(folders []*folder, peer string) bool {
-	ready := true
-	for _, f := range folders {
-		f.with(func(r *replica.Replica) { ready = ready && f.ready != nil && r.Peer(peer).Ready() })
-	}
-	return ready
 }
