@@ -14,6 +14,7 @@ import (
 	"path"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
@@ -200,8 +201,9 @@ const syncAllFrom = 256
 // links and special files, which are durable with their directory.
 func (d *Dir) Sync(names map[string]bool) error {
 	if len(names) >= syncAllFrom {
-		return d.at("sync", ".", func(dir int, _ string) error { return unix.Syncfs(dir) })
+		return d.syncAll()
 	}
+	var needsSyncAll atomic.Bool
 	var group errgroup.Group
 	group.SetLimit(16) // the file system commits concurrent flushes together
 	for name := range names {
@@ -210,15 +212,26 @@ func (d *Dir) Sync(names map[string]bool) error {
 				return nil // even opening a pipe or a device has effects
 			}
 			f, err := d.Read(name)
-			if IsMissing(err) {
+			switch {
+			case IsMissing(err), errors.Is(err, unix.ENXIO): // or a socket has just taken the name
 				return nil
-			} else if err != nil {
+			case errors.Is(err, unix.EAGAIN): // somebody has a lease on it
+				needsSyncAll.Store(true)
+				return nil
+			case err != nil:
 				return err
 			}
 			return errors.Join(f.Sync(), f.Close())
 		})
 	}
-	return group.Wait()
+	if err := group.Wait(); err != nil || !needsSyncAll.Load() {
+		return err
+	}
+	return d.syncAll()
+}
+
+func (d *Dir) syncAll() error {
+	return d.at("sync", ".", func(dir int, _ string) error { return unix.Syncfs(dir) })
 }
 
 // A hundredth of a disk's space and of its inodes stays free for PostgreSQL and Consul, up to these

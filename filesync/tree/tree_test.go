@@ -102,3 +102,23 @@ func TestAFIFOCountsAsMissing(t *testing.T) {
 		}
 	}
 }
+
+// Any user can take a lease on their own file, and a file server takes one for its clients. An
+// error would fail the whole folder.
+func TestSyncCopesWithALease(t *testing.T) {
+	dir := t.TempDir()
+	d, err := Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+	file, err := os.Create(dir + "/file")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	_, err = unix.FcntlInt(file.Fd(), unix.F_SETLEASE, unix.F_WRLCK)
+	if err = errors.Join(err, d.Sync(map[string]bool{"file": true})); err != nil {
+		t.Error(err)
+	}
+}
