@@ -78,7 +78,7 @@ func (s *Setup) singleUser(ctx context.Context, statements string) (string, erro
 // rolesMade wants CONNECT granted to the role itself, because many revoke it from PUBLIC.
 const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole + `' and rolcanlogin)
 	and exists (select from pg_database where datname = 'postgres' and datallowconn)
-	and exists (select from pg_roles where rolname = '` + ReplicaRole + `' and rolcanlogin and rolreplication
+	and exists (select from pg_roles where rolname = '` + ReplicaRole + `' and rolcanlogin and rolreplication and rolinherit
 		and pg_has_role(oid, 'pg_checkpoint', 'member') and pg_has_role(oid, 'pg_monitor', 'member')
 		and oid in (select grantee from pg_database, aclexplode(datacl) where datname = 'postgres' and privilege_type = 'CONNECT')
 		and has_table_privilege(oid, 'pg_database', 'select') and has_table_privilege(oid, 'pg_tablespace', 'select')
@@ -87,6 +87,8 @@ const rolesMade = `exists (select from pg_roles where rolname = '` + AdminRole +
 		and has_function_privilege(oid, 'pg_read_binary_file(text)', 'execute')
 		and has_function_privilege(oid, 'pg_read_binary_file(text, bigint, bigint, boolean)', 'execute'))`
 
+// rolesSQL also disconnects the standbys that have logged in with a role that was dropped or
+// renamed since. They still stream, but no observation shows them.
 const rolesSQL = `do $$ begin
 	if not exists (select from pg_roles where rolname = '` + AdminRole + `') then
 		create role ` + AdminRole + ` superuser;
@@ -95,11 +97,13 @@ const rolesSQL = `do $$ begin
 		create role ` + ReplicaRole + `;
 	end if;
 	alter role ` + AdminRole + ` login;
-	alter role ` + ReplicaRole + ` login replication;
+	alter role ` + ReplicaRole + ` login replication inherit;
 	grant pg_monitor, pg_checkpoint to ` + ReplicaRole + `;
 	alter database postgres allow_connections true;
 	grant connect on database postgres to ` + ReplicaRole + `;
 	grant select on pg_database, pg_tablespace to ` + ReplicaRole + `;
 	grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean),
 		pg_read_binary_file(text), pg_read_binary_file(text, bigint, bigint, boolean) to ` + ReplicaRole + `;
+	perform pg_terminate_backend(pid) from pg_stat_activity join pg_stat_ssl using (pid) where backend_type = 'walsender'
+		and starts_with(client_dn, '/OU=postgres/') and usename is distinct from '` + ReplicaRole + `';
 end $$`

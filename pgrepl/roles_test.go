@@ -88,15 +88,33 @@ func TestMissingGrantsAreRestored(t *testing.T) {
 func TestLockedRolesAreRestored(t *testing.T) {
 	t.Parallel()
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	for _, lock := range []string{"understudy nologin", "understudy_replica nologin", "understudy_replica noreplication"} {
+	for _, lock := range []string{"understudy nologin", "understudy_replica nologin", "understudy_replica noreplication",
+		"understudy_replica noinherit"} {
 		a.wantProblem(t, "")
 		a.sql(t, "alter role "+lock)
 		a.wantProblem(t, "")
 		const usable = `select count(*)::text from pg_roles
-			where rolcanlogin and (rolname = 'understudy' or rolname = 'understudy_replica' and rolreplication)`
+			where rolcanlogin and (rolname = 'understudy' or rolname = 'understudy_replica' and rolreplication)
+			and pg_has_role(oid, 'pg_monitor', 'usage')`
 		if got := a.query(t, usable); got != "2" {
 			t.Fatalf("after %q, %s of our 2 roles are usable", lock, got)
 		}
+	}
+}
+
+// A standby keeps streaming when its role is dropped or renamed. It counts for the sync set again
+// only after it has logged in with the new role.
+func TestStandbyLogsInWithTheRestoredRole(t *testing.T) {
+	t.Parallel()
+	a, _ := newPair(t, "127.10.2.21", "127.10.2.22")
+	for _, change := range []string{
+		"drop owned by understudy_replica; drop role understudy_replica",
+		"alter role understudy_replica rename to other",
+	} {
+		a.waitReplica(t, "node-b")
+		a.sql(t, change)
+		a.wantProblem(t, "")
+		a.waitReplica(t, "node-b")
 	}
 }
 
