@@ -98,6 +98,8 @@ type Report struct {
 	PromotionError string `json:"promotion_error,omitempty"`
 	// LockProblem says why a standby that streams could not take the leader lock now.
 	LockProblem string `json:"lock_problem,omitempty"`
+	// ReplayHangs is set while a standby receives WAL and replays none, without a visible cause.
+	ReplayHangs bool `json:"replay_hangs,omitempty"`
 	// WatcherDown is set while consul-watcher's verdict is missing or stale.
 	WatcherDown bool `json:"watcher_down,omitempty"`
 

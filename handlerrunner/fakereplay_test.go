@@ -27,6 +27,8 @@ type replay struct {
 	tornSegment bool  // and at the end of a segment; that prevents streaming, even after a restart
 	damagedAt   int   // replay cannot get past this many records; a restart forgets the others
 
+	hungAt wal.LSN // replay never gets further, although WAL arrives
+
 	startTakes time.Duration // the crash recovery of the next start
 	readyAt    time.Time
 
@@ -41,7 +43,9 @@ func (r *replay) remaining() time.Duration { return max(0, r.backlog-time.Since(
 
 // replaying reports whether there is WAL left to replay. Until then PostgreSQL neither connects to
 // a primary nor finishes a promotion.
-func (r *replay) replaying() bool { return r.remaining() > 0 || r.conflict || r.paused || r.needsStart }
+func (r *replay) replaying() bool {
+	return r.remaining() > 0 || r.conflict || r.paused || r.needsStart || r.hungAt > 0
+}
 
 func (r *replay) restartReplay() {
 	r.readyAt, r.startTakes = time.Now().Add(r.startTakes), 0
@@ -87,6 +91,9 @@ func (p *fakePG) observeReplay(db *cluster.Database) {
 		db.Replayed = wal.LSN(p.damagedAt * recordSize)
 	}
 	db.Lag, db.StartupFiles = p.unreplayed, uint32(p.reset)
+	if p.hungAt > 0 {
+		db.Replayed, db.Lag = p.hungAt, int64(p.lsn()-p.hungAt)
+	}
 	db.ReplayBlocked = p.conflict || p.paused || p.needsStart
 	if p.needsStart {
 		db.LowLimit = "max_connections"

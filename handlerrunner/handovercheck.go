@@ -138,6 +138,9 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if problem := h.worseThanHere(r); problem != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, problem)
 	}
+	if r.ReplayHangs {
+		return r, fmt.Errorf(`%s receives WAL but replays none; see "Replay hangs" in docs/guides/troubleshooting.md`, target)
+	}
 	replaysInTime := r.LagBytes == nil || *r.LagBytes <= election.MaxUnreplayed
 	caughtUp := func(s cluster.Downstream) bool { return s.Name == target && s.Flushed+caughtUpLag >= db.Position.LSN }
 	if !replaysInTime || !slices.ContainsFunc(db.Standbys, caughtUp) {

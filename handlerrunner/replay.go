@@ -12,12 +12,17 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
+// replayHangsAfter is how long replay may stand still without a visible cause.
+const replayHangsAfter = time.Minute
+
 // replayProgress distinguishes a slow standby from a stuck one.
 type replayProgress struct {
 	mu       sync.Mutex
 	lsn      wal.LSN
 	files    uint32 // the last cluster.Database.StartupFiles
 	advanced time.Time
+	keptUp   time.Time // when replay last advanced, was blocked, or had no streamed WAL left
+	observed time.Time
 }
 
 // observe reports whether replay has advanced since the last observation. The reset of unlogged
@@ -29,6 +34,10 @@ func (r *replayProgress) observe(db cluster.Database) bool {
 	if advanced {
 		r.advanced = time.Now()
 	}
+	r.observed = time.Now()
+	if advanced || !db.Streaming || db.Replayed >= db.Position.LSN || db.ReplayBlocked {
+		r.keptUp = r.observed
+	}
 	if db.StartupFiles != 0 && db.StartupFiles != r.files {
 		r.files, r.advanced = db.StartupFiles, time.Now()
 	}
@@ -37,6 +46,14 @@ func (r *replayProgress) observe(db cluster.Database) bool {
 		r.lsn = db.Replayed
 	}
 	return advanced
+}
+
+// hangs reports whether the standby receives WAL and replays none, although neither a query nor a
+// pause blocks it. It still confirms commits, but its promotion would not end.
+func (r *replayProgress) hangs() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.observed.Sub(r.keptUp) > replayHangsAfter
 }
 
 func (r *replayProgress) lastAdvance() time.Time {

@@ -2,7 +2,10 @@ package handlerrunner
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 func TestTimeoutIsNamed(t *testing.T) {
@@ -19,5 +22,32 @@ func TestTimeoutIsNamed(t *testing.T) {
 		if got := withCause(ctx, ctx.Err()).Error(); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
+	}
+}
+
+func TestReplayHangs(t *testing.T) {
+	for name, change := range map[string]func(*cluster.Database){
+		"hangs":           func(*cluster.Database) {},
+		"advances":        func(db *cluster.Database) { db.Replayed++ },
+		"has no WAL left": func(db *cluster.Database) { db.Position.LSN = db.Replayed },
+		"is blocked":      func(db *cluster.Database) { db.ReplayBlocked = true },
+		"gets no stream":  func(db *cluster.Database) { db.Streaming = false },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var r replayProgress
+			db := cluster.Database{Running: cluster.Yes, Streaming: true, Replayed: 100}
+			r.observe(db)
+			time.Sleep(time.Hour)
+			r.observe(db)
+			db.Position.LSN = 200
+			if r.observe(db); r.hangs() {
+				t.Error("replay hangs as soon as WAL arrives after an idle hour")
+			}
+			time.Sleep(replayHangsAfter + tick)
+			change(&db)
+			if r.observe(db); r.hangs() != (name == "hangs") {
+				t.Errorf("replay %s, and hangs returns %t", name, r.hangs())
+			}
+		})
 	}
 }

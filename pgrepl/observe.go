@@ -130,7 +130,7 @@ const observeSQL = `select r, (select system_identifier::text from pg_control_sy
 		coalesce(flush_lsn, '0/0'), coalesce(replay_lsn, '0/0'), coalesce(host(client_addr), 'local'), application_name)
 		order by application_name), '{}') from pg_stat_replication where usename = '` + ReplicaRole + `'),
 	case when r then pg_get_wal_replay_pause_state() = 'paused' else false end,
-	r and w.status is distinct from 'streaming' and ` + replayConflictSQL + `,
+	r and ` + replayConflictSQL + `,
 	coalesce(w.pid, 0), coalesce(w.received_tli, 0), coalesce(w.written_lsn::text, ''),
 	case when r then coalesce(w.flushed_lsn::text, '') else pg_current_wal_flush_lsn()::text end
 	from (select pg_is_in_recovery()) t(r) left join pg_stat_wal_receiver w on true`

@@ -139,6 +139,10 @@ func TestObserveReportsWhatBlocksReplay(t *testing.T) {
 	_, err = reader.Exec(ctx, "begin; select from report")
 	must(t, err)
 	a.sql(t, "drop table report")
+	waitFor(t, "the query blocks replay while WAL streams", func() bool {
+		o := b.Monitor.Observe(ctx)
+		return o.ReplayConflict && o.Streaming()
+	})
 	a.Stop(t)
 	waitFor(t, "the query blocks replay", func() bool { return b.Monitor.Observe(ctx).ReplayConflict })
 }

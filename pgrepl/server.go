@@ -205,7 +205,7 @@ type Observation struct {
 	StartupFiles uint32 `json:"startup_files,omitempty"`
 
 	ReplayPaused   bool `json:"replay_paused"`
-	ReplayConflict bool `json:"replay_conflict"` // no WAL streams: replay waits for a query
+	ReplayConflict bool `json:"replay_conflict"` // replay waits for a query
 	// LowLimit is the setting that paused replay, or that is too low for a promotion. Only root and
 	// PostgreSQL's user can read it.
 	LowLimit string `json:"low_limit,omitempty"`

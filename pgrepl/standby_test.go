@@ -342,7 +342,7 @@ func TestUnblockReplayLetsTheLoserStream(t *testing.T) {
 	unblock := func(tl wal.Timeline) {
 		waitFor(t, "c streams", func() bool {
 			o := c.Monitor.Observe(ctx)
-			if o.ReplayConflict {
+			if o.ReplayConflict && !o.Streaming() {
 				must(t, c.Replication.UnblockReplay(ctx, false))
 			}
 			return o.Streaming() && o.Position.Timeline == tl

@@ -259,6 +259,9 @@ func (j *judge) database(n Node) {
 				why = "its PostgreSQL receives no WAL"
 			}
 			j.add(Replication, n.Name, Warning, details, "%s does not stream from %s; it is %s: %s", n.Name, j.active, r.State, why)
+		} else if r.ReplayHangs {
+			j.add(Replication, n.Name, Warning, `See "Replay hangs" in docs/guides/troubleshooting.md.`,
+				"%s receives WAL but replays none, so it could not take over", n.Name)
 		} else if lag, _ := j.Lag(n); lag > alarmLag {
 			j.add(Replication, n.Name, Warning, details, "%s is %s behind %s", n.Name, cluster.FormatBytes(lag), j.active)
 		}
