@@ -86,9 +86,12 @@ func (e *eligibility) warning() string {
 	return ""
 }
 
-// electionWarning is warning, including units and checks that fail now. Those in maintenance count
-// too: clients are better off on a node whose application works.
+// electionWarning is warning, including a hung replay, and units and checks that fail now. Those in
+// maintenance count too: clients are better off on a node whose application works.
 func (e *eligibility) electionWarning() string {
+	if e.db.replay.hangs() {
+		return "its replay hangs"
+	}
 	return cmp.Or(e.units.problem(e.AlwaysUnits), e.Services().Checks.Problem(), e.warning())
 }
 

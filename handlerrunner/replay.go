@@ -22,7 +22,7 @@ type replayProgress struct {
 	files    uint32 // the last cluster.Database.StartupFiles
 	advanced time.Time
 	keptUp   time.Time // when replay last advanced, was blocked, or had no streamed WAL left
-	observed time.Time
+	hung     bool
 }
 
 // observe reports whether replay has advanced since the last observation. The reset of unlogged
@@ -34,9 +34,13 @@ func (r *replayProgress) observe(db cluster.Database) bool {
 	if advanced {
 		r.advanced = time.Now()
 	}
-	r.observed = time.Now()
-	if advanced || !db.Streaming || db.Replayed >= db.Position.LSN || db.ReplayBlocked {
-		r.keptUp = r.observed
+	switch {
+	case advanced, db.Primary == cluster.Yes, db.Replayed >= db.Position.LSN, db.ReplayBlocked:
+		r.keptUp, r.hung = time.Now(), false
+	case !db.Streaming: // the rest may be a torn record; a hang stays known for the election
+		r.keptUp = time.Now()
+	case time.Since(r.keptUp) > replayHangsAfter:
+		r.hung = true
 	}
 	if db.StartupFiles != 0 && db.StartupFiles != r.files {
 		r.files, r.advanced = db.StartupFiles, time.Now()
@@ -53,7 +57,7 @@ func (r *replayProgress) observe(db cluster.Database) bool {
 func (r *replayProgress) hangs() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.observed.Sub(r.keptUp) > replayHangsAfter
+	return r.hung
 }
 
 func (r *replayProgress) lastAdvance() time.Time {
