@@ -36,7 +36,11 @@ func (b Backend) refusal(c *tls.ConnectionState) (refused *Error, reconnect bool
 		return Errorf(http.StatusForbidden, CodeForbidden, "%s is not a member of the cluster, as far as this node knows", name), false
 	}
 	if caller.Key != member.Key || caller.Kind != member.Kind {
-		return Errorf(http.StatusForbidden, CodeForbidden, "this certificate does not have the key and the kind of the member %s", name), true
+		code := CodeForbidden
+		if caller.Key != member.Key { // a join under the same name has deleted the caller's tombstone
+			code = CodeRemoved
+		}
+		return Errorf(http.StatusForbidden, code, "this certificate does not have the key and the kind of the member %s", name), true
 	}
 	return nil, false
 }

@@ -76,7 +76,7 @@ func TestStolenCAKeyMakesNoMember(t *testing.T) {
 		csr, err := forged.Request("n2", "127.0.0.2")
 		check(t, err)
 		_, err = clientOf(t, forged).Sign(t.Context(), s.self, csr)
-		expectError(t, err, 403, api.CodeForbidden)
+		expectError(t, err, 403, api.CodeRemoved)
 	})
 	t.Run("as a runner that promotes itself", func(t *testing.T) {
 		renew(t, s.ca, s.dirs["n4"], "n4", "127.0.0.2", cluster.Manager)

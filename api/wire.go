@@ -37,9 +37,9 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Message }
 
-// Is makes a timeout on the other node look like one on this node.
+// Is makes a timeout on the other node look like one on this node. It also finds a removal.
 func (e *Error) Is(target error) bool {
-	return e.Code == CodeTimeout && target == context.DeadlineExceeded
+	return e.Code == CodeTimeout && target == context.DeadlineExceeded || e.Code == CodeRemoved && target == cluster.ErrRemoved
 }
 
 // Errorf returns an Error with a formatted message.

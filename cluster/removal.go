@@ -1,11 +1,15 @@
 package cluster
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 )
+
+// ErrRemoved is a member's answer to a caller that was removed, or whose name another host has now.
+var ErrRemoved = errors.New("a voter says that this node was removed")
 
 // CheckRemoval returns an error if the removal of a member could lose acknowledged commits. While
 // another node is active, that node has them all. Otherwise the remaining managers must be enough

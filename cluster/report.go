@@ -15,7 +15,7 @@ const (
 	Majority       Verdict = "majority"  // Consul has a leader, or most voters answer directly
 	Undecided      Verdict = "undecided" // too early to decide
 	Minority       Verdict = "minority"  // cut off from most voters for minority_after
-	Isolated       Verdict = "isolated"  // cut off, and no outside host answers, or the majority has another CA
+	Isolated       Verdict = "isolated"  // cut off, and no outside host answers, or the node seems to be removed
 )
 
 // OtherCA ends the reason of a verdict if the other voters have another CA.

@@ -122,8 +122,8 @@ func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
 	}
 }
 
-// resultOf classifies the error of a probe. A reset, an error response or a TLS error other than an
-// unknown CA proves neither that the voter works nor that it is unreachable.
+// resultOf classifies the error of a probe. Any other error, such as a reset or an expired
+// certificate, proves neither that the voter works nor that it is unreachable.
 func resultOf(err error) connectivity.ProbeResult {
 	var timeout net.Error
 	switch {
@@ -133,6 +133,8 @@ func resultOf(err error) connectivity.ProbeResult {
 		return connectivity.ProbeRefused
 	case errors.As(err, new(x509.UnknownAuthorityError)):
 		return connectivity.ProbeOtherCA
+	case errors.Is(err, cluster.ErrRemoved):
+		return connectivity.ProbeRemoved
 	case errors.As(err, &timeout) && timeout.Timeout(), errors.Is(err, context.DeadlineExceeded), noRoute(err):
 		return connectivity.ProbeSilent
 	}

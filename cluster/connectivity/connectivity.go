@@ -22,6 +22,7 @@ const (
 	ProbeRefused // the host is up, but understudy is not listening
 	ProbeSilent  // no answer in time, or no route
 	ProbeOtherCA // its certificate is from a CA that this node does not know
+	ProbeRemoved // it says that this node is no longer a member
 )
 
 func (r ProbeResult) String() string {
@@ -34,6 +35,8 @@ func (r ProbeResult) String() string {
 		return "silent"
 	case ProbeOtherCA:
 		return "other CA"
+	case ProbeRemoved:
+		return "removed"
 	}
 	return "unknown"
 }
@@ -126,6 +129,9 @@ type Judgement struct {
 // probably removed it and replaced the CA, so it can never read its tombstone. Any server at their
 // addresses can fake that. So it never counts as a majority: it can only stop this node.
 //
+// A node that would be in the minority is isolated if a voter says that it was removed. After a new
+// gossip key, or a join under its name, it cannot read its tombstone either.
+//
 // The time counts from the last contact with the majority, not from when the silence was noticed. A
 // period with unknown observations, or without calls of Judge, counts as possible contact.
 //
@@ -139,7 +145,7 @@ func (c Observation) Judge(now time.Time, after time.Duration, before Judgement)
 
 func (c Observation) judge(now time.Time, after time.Duration, before Judgement) Judgement {
 	j := Judgement{}
-	var refused, unknown, otherCA int
+	var refused, unknown, otherCA, removed int
 	for _, name := range slices.Sorted(slices.Values(c.Voters)) {
 		switch result := c.result(now, name); result {
 		case ProbeAnswered:
@@ -153,6 +159,8 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 				unknown++
 			case ProbeOtherCA:
 				otherCA++
+			case ProbeRemoved:
+				removed++
 			}
 		}
 	}
@@ -187,6 +195,8 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))
 	case !before.Verdict.IsCutOff() && c.mayBeBack(j.Missing, needed-reached):
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; waiting for a second probe to confirm it", answer))
+	case removed > 0:
+		return j.as(cluster.Isolated, answer+", and "+cluster.ErrRemoved.Error())
 	}
 	return j.minorityOrIsolated(c, before, reached <= 1 && refused == 0, fmt.Sprintf("for %s Consul has had no leader and %s", after, answer))
 }

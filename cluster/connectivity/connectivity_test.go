@@ -79,6 +79,12 @@ var judged = []struct {
 		c.Voters = append(c.Voters, "node4")
 		c.Contacts["node4"] = unreachable(ProbeOtherCA, noon)
 	}, cluster.Minority, ""},
+	{"a peer has removed this node", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"] = unreachable(ProbeRemoved, noon)
+	}, cluster.Isolated, "1 of 3 voters answer, and a voter says that this node was removed"},
+	{"an ordinary removal has revoked the token", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"], c.RaftLeader = unreachable(ProbeRemoved, noon), cluster.Unknown
+	}, cluster.Undecided, ""},
 	{"nothing outside answers", func(c *Observation, _ *Judgement) {
 		c.Outside = []Outside{{"gateway 10.0.0.1", cluster.No}, {"10.9.9.9", cluster.No}}
 	}, cluster.Isolated, "for 10s Consul has had no leader and 1 of 3 voters answer; no answer from gateway 10.0.0.1, 10.9.9.9"},

@@ -137,6 +137,9 @@ func (j *judge) cluster() {
 	if strings.HasSuffix(j.CutOff, cluster.OtherCA) {
 		network = "This does not heal by itself. See \"A host is from before a new CA\" in docs/guides/troubleshooting.md."
 	}
+	if strings.HasSuffix(j.CutOff, cluster.ErrRemoved.Error()) {
+		network = "This does not heal by itself. See \"If a removed host cannot learn of its removal\" in docs/guides/remove.md."
+	}
 	switch {
 	// In a heal, this node can reach the majority's active node before its own verdict changes.
 	case j.CutOff != "" && (j.active == j.Self || j.Node(j.active).Report.Mode == cluster.AtRiskMode):
