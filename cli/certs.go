@@ -162,7 +162,8 @@ func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
 		fmt.Fprintf(w, "The certificate of %s is not valid before %s UTC. Check the clock of this host.\n", name, own.NotBefore.UTC().Format(time.DateTime))
 	case now.Before(own.NotAfter):
 	case h.Record.Node.Kind != cluster.Manager:
-		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'understudy cluster nodes remove %s' on a manager, then join this host again.\n",
+		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'understudy cluster nodes remove %s' on a manager, "+
+			"and 'understudy cluster teardown --yes --force' here. Then join this host again.\n",
 			name, own.NotAfter.Format(time.DateOnly), name)
 	default:
 		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'sudo understudy certs rotate --offline' to renew it.\n",

@@ -76,9 +76,7 @@ func resetAdmissionIfRemoved(ctx context.Context, h *node.Host, pin string) erro
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
 	err = peers.Ping(ctx, rec.Active)
-	refused, ok := errors.AsType[*api.Error](err)
-	isRemoved := ok && refused.Code == api.CodeRemoved
-	if err == nil || !isRemoved && slices.Contains(rec.Done, consulStep) {
+	if err == nil || !errors.Is(err, cluster.ErrRemoved) && slices.Contains(rec.Done, consulStep) {
 		return nil
 	}
 	if own, err := h.Certs.Pin(); err != nil || own != pin { // the finished steps would not fit

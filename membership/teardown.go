@@ -96,7 +96,7 @@ func beginTeardown(ctx context.Context, h *node.Host, force bool) error {
 		return nil
 	}
 	// A server that cannot read its tombstone may be needed for a quorum, so that case needs force.
-	unnoticed := !h.Record.Removed && (force && sawTombstone(h) || hasTombstone(ctx, h))
+	unnoticed := !h.Record.Removed && (force && hasHeardOfRemoval(ctx, h) || hasTombstone(ctx, h))
 	if unnoticed {
 		h.Record.Removed = true
 	}
@@ -104,6 +104,9 @@ func beginTeardown(ctx context.Context, h *node.Host, force bool) error {
 		return err
 	}
 	if unnoticed {
+		if err := stopDaemons(ctx, h, consulUnit); err != nil { // handler-runner would start the units again
+			return err
+		}
 		if err := stopApplication(ctx, h); err != nil {
 			return err
 		}
@@ -153,14 +156,14 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 	if h.Record.Removed {
 		return checkSafeToDeleteState(h)
 	}
+	var view cluster.View
 	reg, err := h.Registry()
-	if err != nil {
-		return err
+	if err == nil {
+		defer reg.Close()
+		view, err = registry.RetryRead(ctx, reg.Store.View)
 	}
-	defer reg.Close()
-	view, err := registry.RetryRead(ctx, reg.Store.View)
 	if err != nil {
-		return fmt.Errorf("list the other members: %w; if their hosts are permanently lost, add --force to skip this check", err)
+		return fmt.Errorf("list the other members: %w; if this node was removed, or their hosts are permanently lost, add --force to skip this check", err)
 	}
 	delete(view.Nodes, h.Record.Node.Name)
 	if others := slices.Sorted(maps.Keys(view.Nodes)); len(others) > 0 {
@@ -181,11 +184,19 @@ func hasTombstone(ctx context.Context, h *node.Host) bool {
 	return removed
 }
 
-// sawTombstone reports whether handler-runner has learned of this host's removal.
-func sawTombstone(h *node.Host) bool {
+// hasHeardOfRemoval reports whether handler-runner has learned of this host's removal, or a member
+// says so now. It needs no Consul, which a new gossip key closes to a removed host.
+func hasHeardOfRemoval(ctx context.Context, h *node.Host) bool {
 	view, _ := statefile.Read[cluster.View](h.Layout.Known()) // empty if there is none
-	_, removed := view.Removed[h.Record.Node.Name]
-	return removed
+	if _, removed := view.Removed[h.Record.Node.Name]; removed {
+		return true
+	}
+	peers, err := h.Peers()
+	return err == nil && slices.ContainsFunc(view.Voters(), func(name string) bool {
+		ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+		defer cancel()
+		return name != h.Record.Node.Name && errors.Is(peers.Ping(ctx, view.Nodes[name]), cluster.ErrRemoved)
+	})
 }
 
 func consulRuns(ctx context.Context, h *node.Host) bool {

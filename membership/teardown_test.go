@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -131,6 +132,39 @@ func TestTeardownOfRemovedServerWithoutLeader(t *testing.T) {
 	unit := h.Config.Postgres.Unit
 	if got := asked(); !slices.Contains(got, "disable "+unit) || slices.Contains(got, "start "+unit) {
 		t.Errorf("got %q, want %s disabled and not started", got, unit)
+	}
+}
+
+// After a new gossip key, only the API of the other members tells a host of its removal.
+func TestForcedTeardownAsksTheMembers(t *testing.T) {
+	m := newMembers(t)
+	for _, isRemoved := range []bool{true, false} {
+		backend := api.Backend{Node: reportingNode{}}
+		if isRemoved {
+			backend.View = func() cluster.View { return cluster.View{Removed: map[string]cluster.Tombstone{"n1": {}}} }
+		}
+		peer, _ := m.serve(backend)
+		h, asked := managerHost(t, false)
+		h.Record.Node = m.nodes["n1"]
+		h.Certs = m.dirs["n1"]
+		must(t, statefile.Write(h.Layout.Known(), cluster.View{Nodes: map[string]cluster.Node{"n1": h.Record.Node, "n2": peer}}))
+		_, err := Teardown(t.Context(), h, true, noProgress)
+		must(t, err)
+		if started := slices.Contains(asked(), "start "+h.Config.Postgres.Unit); started == isRemoved {
+			t.Errorf("removed is %t, and PostgreSQL's start is %t", isRemoved, started)
+		}
+		// handler-runner does not know of the removal, and would start the application again.
+		if got := asked(); isRemoved && slices.Index(got, "stop app.service") < slices.Index(got, "stop "+handlerUnit) {
+			t.Errorf("got %q, want the application stopped after handler-runner", got)
+		}
+	}
+}
+
+// A host without its key cannot learn of its removal, and cannot join again before a teardown.
+func TestTeardownWithoutKeyNamesForce(t *testing.T) {
+	h, _ := managerHost(t, false)
+	if _, err := Teardown(t.Context(), h, false, noProgress); err == nil || !strings.Contains(err.Error(), "add --force") {
+		t.Errorf("got %v, want a refusal that names --force", err)
 	}
 }
 
