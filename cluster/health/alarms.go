@@ -138,7 +138,7 @@ func (j *judge) cluster() {
 		network = "This does not heal by itself. See \"A host is from before a new CA\" in docs/guides/troubleshooting.md."
 	}
 	if strings.HasSuffix(j.CutOff, cluster.ErrRemoved.Error()) {
-		network = "This does not heal by itself. See \"If a removed host cannot learn of its removal\" in docs/guides/remove.md."
+		network = "The node leaves by itself if it reaches Consul. Otherwise see \"If a removed host cannot learn of its removal\" in docs/guides/remove.md."
 	}
 	switch {
 	// In a heal, this node can reach the majority's active node before its own verdict changes.
