@@ -65,9 +65,10 @@ func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
 	frames := &frameReader{from: timeoutReader{conn}}
 	l.bep = protocol.NewConnection(id, frames, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)
 	l.bep.Start()
-	var first protocol.ClusterConfig // the protocol begins with one
+	// The protocol begins with a heartbeat. Like keepAlive, it must not wait for a folder's lock.
+	var first protocol.ClusterConfig
 	for _, f := range e.folders {
-		first.Folders = f.appendStarting(first.Folders)
+		first.Folders = append(first.Folders, protocol.Folder{ID: f.ID, Label: startingLabel})
 	}
 	l.bep.ClusterConfig(&first, nil)
 	l.sending.Go(l.keepAlive)
@@ -125,8 +126,8 @@ func (l *link) send() {
 		for _, f := range l.engine.folders {
 			if scanning := f.isScanningLong(); l.announce(f) {
 				folders = append(folders, protocol.Folder{ID: f.ID, Label: f.label(role, scanning)})
-			} else {
-				folders = f.appendStarting(folders)
+			} else if _, problem := f.state(); problem == nil {
+				folders = append(folders, protocol.Folder{ID: f.ID, Label: startingLabel})
 			}
 		}
 		// A new epoch cannot wait for the next tick: a host that shuts down may be gone by then.
@@ -142,14 +143,6 @@ func (l *link) send() {
 			due = true
 		}
 	}
-}
-
-// appendStarting adds a folder that is not ready to a heartbeat, unless it fails.
-func (f *folder) appendStarting(list []protocol.Folder) []protocol.Folder {
-	if _, problem := f.state(); problem != nil {
-		return list
-	}
-	return append(list, protocol.Folder{ID: f.ID, Label: startingLabel})
 }
 
 func sameLabel(a, b protocol.Folder) bool { return a.ID == b.ID && a.Label == b.Label }

@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"crypto/tls"
 	"strings"
 	"testing"
 	"time"
@@ -22,6 +23,24 @@ func TestABusyPeerIsNotSilent(t *testing.T) {
 		t.Error("b has ended the connection")
 	default:
 	}
+}
+
+// Another peer may have connected just before, and its index is being compared.
+func TestABusyPeerIsNotSilentOnANewConnection(t *testing.T) {
+	st, s := newTestNodes(t, "a", "runner")
+	a, runner := s[0], s[1]
+	st.activate("a", 1)
+	a.run()
+	eventually(t, "a knows the runner", func() bool { return len(a.engine.network.all()) == 1 })
+	a.engine.folders[0].with(func(*replica.Replica) {
+		conn, err := tls.Dial("tcp", a.opts.Listen, runner.opts.tlsConfig())
+		must(t, err)
+		defer conn.Close()
+		_, err = protocol.ExchangeHello(conn, protocol.Hello{DeviceName: "runner", Timestamp: 1})
+		must(t, err)
+		_, err = timeoutReader{conn}.Read(make([]byte, 1))
+		must(t, err)
+	})
 }
 
 func TestAChangeBehindALongScanCountsAsLag(t *testing.T) {
