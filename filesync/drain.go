@@ -35,7 +35,7 @@ func (e *Engine) Drain(ctx context.Context) (err error) {
 // indexLastChanges records what the application has written, even if no peer can take it. After a
 // boot, a change that the index lacks would count as the damage of a crash.
 func (f *folder) indexLastChanges(ctx context.Context) {
-	if !f.hasOpenTerm() {
+	if f.engine.role.get().removed || !f.hasOpenTerm() { // a removed node never uses its index again
 		return
 	}
 	if s, err := f.waitForSession(ctx, func(*replica.Replica) bool { return true }); err == nil {

@@ -30,6 +30,7 @@ type roleState struct {
 	hadLock bool   // this process has seen its node hold the lock, or need none in a pause
 	alone   bool   // the cluster has no other manager
 	stays   bool   // a pause or maintenance rules out an automatic hand-over
+	removed bool   // this node has a tombstone
 	epoch   cluster.Epoch
 	options cluster.Options // nil before the first view, which gives the defaults
 	roleHistory
@@ -80,6 +81,7 @@ func (r *role) observe(v cluster.View, self string, now time.Time) {
 	s.active, s.epoch = v.Leader.Node, v.Leader.Epoch
 	s.hadLock = s.hadLock || v.Leader.Node == self && (v.Leader.Held || v.Paused())
 	s.options, s.stays = v.Options(self), v.Paused() || v.Maintenance() != nil
+	_, s.removed = v.Removed[self]
 	s.alone = len(membersOf(v, self, true)) == 0 // the peers of a runner are the managers
 	if s.LastActive != s.active && s.LastActive != self {
 		s.Unmerged[s.LastActive] = takeover{At: now, Epoch: s.epoch}

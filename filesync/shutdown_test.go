@@ -6,6 +6,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // shutDown stops the node as a clean shutdown of its host does.
@@ -84,4 +86,20 @@ func TestAStandbysShutdownWaitsForNoFirstScan(t *testing.T) {
 	must(t, b.engine.Drain(ctx))
 	b.pretendFirstScan(a)
 	must(t, b.engine.Drain(ctx))
+}
+
+// The node leaves Consul only after file-sync has stopped, and "nodes remove" waits 30 s for that.
+func TestARemovedNodeWaitsForNoFirstScan(t *testing.T) {
+	st, a, b := pair(t)
+	a.pretendFirstScan(b)
+	st.activate("b", 2)
+	st.change(func(v *cluster.View) {
+		delete(v.Nodes, "a")
+		v.Removed = map[string]cluster.Tombstone{"a": {}}
+		v.Leader.Epoch = 3
+	})
+	eventually(t, "a has that view", func() bool { return a.engine.role.get().epoch == 3 })
+	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+	defer cancel()
+	must(t, a.engine.Drain(ctx))
 }
