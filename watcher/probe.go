@@ -105,6 +105,7 @@ func (w *watcher) askRaft(ctx context.Context) {
 }
 
 func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
+	began := time.Now()
 	reached, unusable, err := w.Prober.Probe(ctx, n)
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return
@@ -113,9 +114,7 @@ func (w *watcher) askPeer(ctx context.Context, n cluster.Node) {
 	before := w.contacts[n.Name]
 	contact := before.Next(time.Now(), resultOf(err))
 	w.contacts[n.Name], w.reaches[n.Name], w.cannotUse[n.Name] = contact, reached, unusable
-	if before.Result == connectivity.ProbeAnswered && contact.Result == connectivity.ProbeSilent {
-		w.lapses[n.Name] = w.lapses[n.Name].next(contact.At)
-	}
+	w.lapses[n.Name] = w.lapses[n.Name].next(contact.At, contact.Result, contact.At.Sub(began), w.members.Options)
 	w.mu.Unlock()
 	if before.Result != contact.Result {
 		w.Logger.Info("voter probed", "peer", n.Name, "address", n.Address, "result", contact.Result.String(), "error", err)

@@ -158,11 +158,11 @@ func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
 				v.Nodes["node3"], n.leader = witness, "node2"
 				defer b.run()()
 				b.views <- v
-				n.lapse(3, lossy...)
+				n.lapse(lossyLapses, lossy...)
 				n.change(func() { n.leader = "node1" })
 				if len(lossy) == 1 {
-					n.wantTransfers(t, 30*time.Second)
-					time.Sleep(30 * time.Second)
+					n.wantTransfers(t, lossyWithin/3)
+					time.Sleep(lossyWithin / 3)
 				}
 				n.wantTransfers(t, 10*time.Second, "node3")
 			})
@@ -181,7 +181,7 @@ func TestLossyNodeDoesNotBlameTheLeader(t *testing.T) {
 		defer b.run()()
 		b.views <- v
 		n.lapse(1, "node2", "node3")
-		n.lapse(2, "node3")
+		n.lapse(lossyLapses-1, "node3")
 		time.Sleep(3 * tryEvery)
 		if got := b.report().UnusableLeader; got != "" {
 			t.Errorf("blames %s", got)

@@ -44,30 +44,48 @@ func (f failing) unusable(o cluster.Options) string {
 	return f.leader
 }
 
-// lapses has the last three times at which a voter stopped answering probes, the oldest first.
-type lapses [3]time.Time
+// A link loses packets if lossyLapses probes lapse within lossyWithin. A probe lapses if it is the
+// first to get no answer, or if it takes lateBy longer than the one before. Linux waits 200 ms before
+// it sends a lost packet again. The times are before check_ttl_multiplier.
+const (
+	lossyLapses = 4
+	lossyWithin = 20 * time.Second
+	lateBy      = 180 * time.Millisecond
+)
 
-// lossyWithin is the time within which three lapses mean that a link loses packets.
-const lossyWithin = time.Minute
+// lapses records the probes of one voter.
+type lapses struct {
+	at       [lossyLapses]time.Time // of the last lapses, the oldest first
+	answered bool                   // the last probe
+	took     time.Duration          // likewise
+}
 
-func (l lapses) next(now time.Time) lapses { return lapses{l[1], l[2], now} }
+// next records a probe.
+func (l lapses) next(now time.Time, result connectivity.ProbeResult, took time.Duration, o cluster.Options) lapses {
+	answered := result == connectivity.ProbeAnswered
+	if l.answered && (result == connectivity.ProbeSilent || answered && took-l.took >= o.Stretch(lateBy)) {
+		copy(l.at[:], l.at[1:])
+		l.at[lossyLapses-1] = now
+	}
+	l.answered, l.took = answered, took
+	return l
+}
 
-// meanLoss reports whether a voter keeps falling silent, while one of the voters that answer has
-// not done so even once. Without such a peer, the fault may be on this host.
-func (l lapses) meanLoss(now time.Time, answering []lapses) bool {
-	isRecent := func(lapse time.Time) bool { return now.Sub(lapse) < lossyWithin }
-	return isRecent(l[0]) && slices.ContainsFunc(answering, func(peer lapses) bool { return !isRecent(peer[2]) })
+// meanLoss reports whether the probes of a voter keep lapsing, while those of another one that
+// answers have not lapsed even once. Without such a peer, the fault may be on this host.
+func (l lapses) meanLoss(now time.Time, peers []lapses, o cluster.Options) bool {
+	isRecent := func(lapse time.Time) bool { return now.Sub(lapse) < o.Stretch(lossyWithin) }
+	isSteady := func(peer lapses) bool { return peer.answered && !isRecent(peer.at[lossyLapses-1]) }
+	return isRecent(l.at[0]) && slices.ContainsFunc(peers, isSteady)
 }
 
 // isLossy reports whether the link to a voter loses packets. The caller holds w.mu.
 func (w *watcher) isLossy(now time.Time, voter string) bool {
-	var answering []lapses
+	var peers []lapses
 	for _, n := range w.members.Voters {
-		if w.contacts[n.Name].Result == connectivity.ProbeAnswered {
-			answering = append(answering, w.lapses[n.Name])
-		}
+		peers = append(peers, w.lapses[n.Name])
 	}
-	return w.lapses[voter].meanLoss(now, answering)
+	return w.lapses[voter].meanLoss(now, peers, w.members.Options)
 }
 
 // badLeader returns the leader if it answers no read, or if its link loses packets. Many reads

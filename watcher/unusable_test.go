@@ -2,12 +2,14 @@ package watcher
 
 import (
 	"errors"
+	"slices"
 	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
 // longEnough is the longest time until the verdict names an unusable leader.
@@ -117,6 +119,31 @@ func (n *network) lapse(times int, peers ...string) {
 	}
 }
 
+func TestLateProbesMeanLoss(t *testing.T) {
+	const ms = time.Millisecond
+	for name, c := range map[string]struct {
+		took  []time.Duration // repeated for a minute
+		lossy bool
+	}{
+		"a quick link":              {[]time.Duration{ms, 3 * ms}, false},
+		"a slow link":               {[]time.Duration{300 * ms, 340 * ms}, false},
+		"a busy host":               {[]time.Duration{ms, 150 * ms}, false},
+		"a lost packet every 10 s":  {append(slices.Repeat([]time.Duration{ms}, 19), 205*ms), false},
+		"one in every third probe":  {[]time.Duration{ms, ms, 205 * ms}, true},
+		"likewise on the slow link": {[]time.Duration{300 * ms, 300 * ms, 800 * ms}, true},
+	} {
+		var l lapses
+		now, steady := time.Now(), []lapses{{answered: true}}
+		for i := range int(time.Minute / probeEvery) {
+			now = now.Add(probeEvery)
+			l = l.next(now, connectivity.ProbeAnswered, c.took[i%len(c.took)], nil)
+		}
+		if got := l.meanLoss(now, steady, nil); got != c.lossy {
+			t.Errorf("%s: meanLoss returns %t", name, got)
+		}
+	}
+}
+
 // Reads through the leader node3 pass, but its probes keep timing out.
 func TestLeaderOnALossyLinkIsReplaced(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -125,10 +152,10 @@ func TestLeaderOnALossyLinkIsReplaced(t *testing.T) {
 		node2Says string
 		campaigns int
 	}{
-		"both followers see it": {3, []string{"node3"}, "node3", 1},
-		"only twice":            {2, []string{"node3"}, "node3", 0},
-		"only this node":        {3, []string{"node3"}, "", 0},
-		"all peers fall silent": {3, []string{"node2", "node3"}, "node3", 0},
+		"both followers see it": {lossyLapses, []string{"node3"}, "node3", 1},
+		"not often enough":      {lossyLapses - 1, []string{"node3"}, "node3", 0},
+		"only this node":        {lossyLapses, []string{"node3"}, "", 0},
+		"all peers fall silent": {lossyLapses, []string{"node2", "node3"}, "node3", 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
