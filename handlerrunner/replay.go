@@ -34,8 +34,9 @@ func (r *replayProgress) observe(db cluster.Database) bool {
 	if advanced {
 		r.advanced = time.Now()
 	}
+	hasReplayedAll := db.Position.LSN > 0 && db.Replayed >= db.Position.LSN // zero is unknown
 	switch {
-	case advanced, db.Primary == cluster.Yes, db.Replayed >= db.Position.LSN, db.ReplayBlocked:
+	case advanced, db.Primary == cluster.Yes, hasReplayedAll, db.ReplayBlocked:
 		r.keptUp, r.hung = time.Now(), false
 	case !db.Streaming: // the rest may be a torn record; a hang stays known for the election
 		r.keptUp = time.Now()

@@ -36,6 +36,7 @@ func TestReplayHangs(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var r replayProgress
 			db := cluster.Database{Running: cluster.Yes, Streaming: true, Replayed: 100}
+			db.Position.LSN = db.Replayed
 			r.observe(db)
 			time.Sleep(time.Hour)
 			r.observe(db)
@@ -50,4 +51,23 @@ func TestReplayHangs(t *testing.T) {
 			}
 		})
 	}
+}
+
+// An observation that fails, as on a busy host, must neither end the alarm nor mislead an election.
+func TestHangOutlastsAFailedObservation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var r replayProgress
+		db := cluster.Database{Running: cluster.Yes, Streaming: true, Replayed: 100}
+		db.Position.LSN = 200
+		r.observe(db)
+		time.Sleep(replayHangsAfter + tick)
+		r.observe(db)
+		if r.observe(cluster.Database{}); !r.hangs() {
+			t.Error("the hang is forgotten")
+		}
+		db.Replayed++
+		if r.observe(db); r.hangs() {
+			t.Error("replay advances, and still hangs")
+		}
+	})
 }
