@@ -42,7 +42,7 @@ func touch(t *testing.T, files ...string) {
 }
 
 // recordUnits serves as the host's init. It returns what was asked, such as "stop db.service".
-func recordUnits(t *testing.T, h *node.Host) func() []string {
+func recordUnits(t *testing.T, h *node.Host, failing ...string) func() []string {
 	h.Layout.Run = t.TempDir()
 	l, err := net.Listen("unix", h.Layout.InitSocket())
 	if err != nil {
@@ -56,9 +56,12 @@ func recordUnits(t *testing.T, h *node.Host) func() []string {
 			var r services.Request
 			_ = json.NewDecoder(c).Decode(&r)
 			mu.Lock()
-			asked = append(asked, string(r.Op)+" "+r.Unit)
+			request := string(r.Op) + " " + r.Unit
+			asked = append(asked, request)
 			mu.Unlock()
-			_ = json.NewEncoder(c).Encode(services.Response{})
+			if !slices.Contains(failing, request) { // those get no answer
+				_ = json.NewEncoder(c).Encode(services.Response{})
+			}
 			c.Close()
 		}
 	}()

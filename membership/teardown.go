@@ -65,10 +65,12 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 		}
 	} else {
 		err = assumeRemoved(h)
-		steps = append(steps, step{"stop the application", func(ctx context.Context) error { return stopApplication(ctx, h) }})
 	}
 	if err != nil {
 		return left, err
+	}
+	if rec.Unnoticed { // after handler-runner, which would start it again
+		steps = slices.Insert(steps, 1, step{"stop the application", func(ctx context.Context) error { return stopApplication(ctx, h) }})
 	}
 	if err := checkNoMinorityWrites(h); force && err != nil {
 		left.Warnings = append(left.Warnings, fmt.Sprintf("%v; dump the database before you empty this host; %s", err, seeSaveWrites))
@@ -90,26 +92,18 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 
 const teardown = "teardown" // of Record.Command
 
-// beginTeardown records the teardown, unless an earlier attempt has done so.
+// beginTeardown records the teardown, unless an earlier attempt has done so. It records a removal
+// before anything stops, because a later attempt may not learn of it again.
 func beginTeardown(ctx context.Context, h *node.Host, force bool) error {
 	if h.Record.Command == teardown {
 		return nil
 	}
 	// A server that cannot read its tombstone may be needed for a quorum, so that case needs force.
-	unnoticed := !h.Record.Removed && (force && hasHeardOfRemoval(ctx, h) || hasTombstone(ctx, h))
-	if unnoticed {
-		h.Record.Removed = true
+	if !h.Record.Removed && (force && hasHeardOfRemoval(ctx, h) || hasTombstone(ctx, h)) {
+		h.Record.Removed, h.Record.Unnoticed = true, true
 	}
 	if err := mayTearDown(ctx, h, force); err != nil {
 		return err
-	}
-	if unnoticed {
-		if err := stopDaemons(ctx, h, consulUnit); err != nil { // handler-runner would start the units again
-			return err
-		}
-		if err := stopApplication(ctx, h); err != nil {
-			return err
-		}
 	}
 	h.Record.Command, h.Record.Done = teardown, nil
 	return h.Record.Save(h.Layout.Membership())
@@ -129,7 +123,7 @@ func wasManager(h *node.Host) bool {
 // assumeRemoved treats a host without a record as a removed node. It does not save that record:
 // the daemons that systemd keeps restarting would run with it.
 func assumeRemoved(h *node.Host) error {
-	h.Record = node.Record{Removed: true, Node: cluster.Node{Name: "unknown", Address: "127.0.0.1", Kind: cluster.Runner}}
+	h.Record = node.Record{Removed: true, Unnoticed: true, Node: cluster.Node{Name: "unknown", Address: "127.0.0.1", Kind: cluster.Runner}}
 	if !wasManager(h) {
 		return nil // leave its PostgreSQL alone
 	}

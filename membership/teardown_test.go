@@ -160,6 +160,32 @@ func TestForcedTeardownAsksTheMembers(t *testing.T) {
 	}
 }
 
+// The voter that knew of the removal may be silent when the operator repeats the command.
+func TestInterruptedTeardownRemembersTheRemoval(t *testing.T) {
+	m := newMembers(t)
+	removed := cluster.View{Removed: map[string]cluster.Tombstone{"n1": {}}}
+	peer, server := m.serve(api.Backend{View: func() cluster.View { return removed }})
+	h, _ := managerHost(t, false)
+	h.Record.Node, h.Certs = m.nodes["n1"], m.dirs["n1"]
+	must(t, h.Record.Save(h.Layout.Membership()))
+	must(t, statefile.Write(h.Layout.Known(), cluster.View{Nodes: map[string]cluster.Node{"n1": h.Record.Node, "n2": peer}}))
+	recordUnits(t, h, "stop app.service")
+	if _, err := Teardown(t.Context(), h, true, noProgress); err == nil {
+		t.Fatal("torn down, although the application has not stopped")
+	}
+
+	server.Close()
+	var err error
+	h.Record, err = statefile.Read[node.Record](h.Layout.Membership())
+	must(t, err)
+	asked := recordUnits(t, h)
+	_, err = Teardown(t.Context(), h, true, noProgress)
+	must(t, err)
+	if got := asked(); !slices.Contains(got, "stop app.service") || slices.Contains(got, "start "+h.Config.Postgres.Unit) {
+		t.Errorf("got %q, want the application stopped and PostgreSQL not started", got)
+	}
+}
+
 // A host without its key cannot learn of its removal, and cannot join again before a teardown.
 func TestTeardownWithoutKeyNamesForce(t *testing.T) {
 	h, _ := managerHost(t, false)

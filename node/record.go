@@ -25,6 +25,9 @@ type Record struct {
 	Done    []string     `json:"done"`    // completed steps of the command
 	Member  bool         `json:"member"`  // the command has succeeded
 	Removed bool         `json:"removed"` // removed from the cluster since
+
+	// Unnoticed is set if only teardown has learned of the removal. The application may still run.
+	Unnoticed bool `json:"unnoticed,omitempty"`
 }
 
 // HasBegun reports whether start or join has done more than its first step, which only checks the
