@@ -57,6 +57,8 @@ func teardownCommand() *urfave.Command {
 					"To join again, empty this host; %s.\n", membership.SeeEmptyHost)
 			case !h.Record.Removed && h.Record.Node.Kind.HasDatabase():
 				fmt.Fprintf(out(c), "%s runs with its original configuration. Check that your own units are enabled.\n", h.Config.Postgres.Unit)
+			case h.Record.Node.Kind.HasDatabase():
+				fmt.Fprintf(out(c), "%s stays stopped, because this host counts as removed. Its data is kept.\n", h.Config.Postgres.Unit)
 			}
 			return nil
 		},
