@@ -69,7 +69,8 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 	if err != nil {
 		return left, err
 	}
-	if rec.Unnoticed { // after handler-runner, which would start it again
+	// The application stops after handler-runner, which would start it again.
+	if rec.Unnoticed && rec.Node.Kind != cluster.Witness {
 		steps = slices.Insert(steps, 1, step{"stop the application", func(ctx context.Context) error { return stopApplication(ctx, h) }})
 	}
 	if err := checkNoMinorityWrites(h); force && err != nil {

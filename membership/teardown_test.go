@@ -186,6 +186,38 @@ func TestInterruptedTeardownRemembersTheRemoval(t *testing.T) {
 	}
 }
 
+// join would erase the record, and with it that the application still runs.
+func TestJoinWaitsForAnInterruptedTeardown(t *testing.T) {
+	h, _ := managerHost(t, false)
+	must(t, statefile.Write(h.Layout.Known(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
+	recordUnits(t, h, "stop app.service")
+	if _, err := Teardown(t.Context(), h, true, noProgress); err == nil {
+		t.Fatal("torn down, although the application has not stopped")
+	}
+	if err := begin(t.Context(), h, "join", Request{Address: "10.0.0.1"}); err == nil || !strings.Contains(err.Error(), "teardown") {
+		t.Errorf("got %v, want a refusal that names teardown", err)
+	}
+}
+
+// A repeated teardown finds a removed node's record, and so loads all of understudy.yaml.
+func TestRepeatedTeardownOfAWitnessStopsNoApplication(t *testing.T) {
+	h, _ := managerHost(t, false)
+	whole := h.Config
+	h.Record.Node.Kind, h.Config = cluster.Witness, whole.ForWitness()
+	must(t, statefile.Write(h.Layout.Known(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
+	recordUnits(t, h, "stop "+consulUnit)
+	if _, err := Teardown(t.Context(), h, true, noProgress); err == nil {
+		t.Fatal("torn down, although Consul has not stopped")
+	}
+	h.Config = whole
+	asked := recordUnits(t, h)
+	_, err := Teardown(t.Context(), h, true, noProgress)
+	must(t, err)
+	if got := asked(); slices.Contains(got, "stop app.service") {
+		t.Errorf("got %q, but a witness does not manage that unit", got)
+	}
+}
+
 // A host without its key cannot learn of its removal, and cannot join again before a teardown.
 func TestTeardownWithoutKeyNamesForce(t *testing.T) {
 	h, _ := managerHost(t, false)
