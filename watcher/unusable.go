@@ -45,8 +45,8 @@ func (f failing) unusable(o cluster.Options) string {
 }
 
 // A link loses packets if lossyLapses probes lapse within lossyWithin. A probe lapses if it is the
-// first to get no answer, or if it takes lateBy longer than the one before. Linux waits 200 ms before
-// it sends a lost packet again. The times are before check_ttl_multiplier.
+// first to get no answer, or if it takes lateBy longer than the one before. Linux waits 200 ms
+// before it sends a lost packet again. The times are before check_ttl_multiplier.
 const (
 	lossyLapses = 4
 	lossyWithin = 20 * time.Second
