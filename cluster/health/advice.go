@@ -39,10 +39,15 @@ func Advice(s Snapshot) (advice []Alarm) {
 				"SQL may behave differently after a failover: %s", strings.Join(found, "; "))
 		}
 	}
+	witness := slices.IndexFunc(s.Nodes, func(n Node) bool { return n.Kind == cluster.Witness })
 	if voters < 3 {
-		add("Add a witness.", "with %s, the loss of one leaves no majority", cluster.Plural(voters, "voter"))
-	} else if i := slices.IndexFunc(s.Nodes, func(n Node) bool { return n.Kind == cluster.Witness }); i >= 0 && voters%2 == 0 {
-		add("Run 'understudy cluster nodes remove "+s.Nodes[i].Name+"'.",
+		remedy := "Add a witness."
+		if witness >= 0 {
+			remedy = "Join a second manager."
+		}
+		add(remedy, "with %s, the loss of one leaves no majority", cluster.Plural(voters, "voter"))
+	} else if witness >= 0 && voters%2 == 0 {
+		add("Run 'understudy cluster nodes remove "+s.Nodes[witness].Name+"'.",
 			"%d voters survive no more losses than %d, so the witness does not help", voters, voters-1)
 	}
 	if s.View.SyncMode() == cluster.Async {

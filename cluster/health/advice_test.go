@@ -62,3 +62,11 @@ func TestAdviceAboutASurplusWitness(t *testing.T) {
 		t.Errorf("with four managers and a witness: %v", got)
 	}
 }
+
+func TestAdviceForOneManagerAndAWitness(t *testing.T) {
+	s := healthy()
+	s.Nodes = slices.Delete(s.Nodes, 1, 2)
+	if got := Advice(s); len(got) != 1 || got[0].Remedy != "Join a second manager." {
+		t.Errorf("got %v", got)
+	}
+}
