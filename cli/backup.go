@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -245,7 +246,7 @@ func printSchedules(c *urfave.Context, state backups.State) error {
 		row := scheduleRow{state.Schedule(t), state.Next(t, time.Now()), state.Runs[t]}
 		result := row.Result
 		if row.IsRunning(time.Now()) {
-			result = "running: " + row.Progress
+			result = "running: " + cmp.Or(row.Progress, "working")
 		} else if row.Error != "" {
 			result = "FAILED: " + row.Error
 		}
