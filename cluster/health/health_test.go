@@ -345,3 +345,26 @@ func TestReasonNamesFailedPromotions(t *testing.T) {
 		t.Errorf("got %q", got)
 	}
 }
+
+// Such a node holds no election. If it is the only manager left, no report says why nobody wins.
+func TestReasonNamesNodesThatHoldNoElection(t *testing.T) {
+	for _, tc := range []struct {
+		state         cluster.State
+		problem, want string
+	}{
+		{cluster.Rejoining, "", "it has won; b cannot be elected in the state rejoining"},
+		{cluster.Rejoining, "its disk\nis old", "it has won; b cannot be elected in the state rejoining: its disk is old"},
+		{cluster.Failed, "", "it has won; b cannot be elected in the state failed"},
+		{cluster.Standby, "work_mem is invalid", "it has won"},
+	} {
+		s := healthy()
+		s.View.Elected.Reason, s.Nodes[1].Report.State, s.Nodes[1].Report.Settings.Problem = "it has won", tc.state, tc.problem
+		if got := s.Reason(); got != "it has won" {
+			t.Errorf("%+v: got %q while a node is active", tc, got)
+		}
+		s.View.Leader.Held, s.Nodes[0].Report = false, cluster.Report{}
+		if got := s.Reason(); got != tc.want {
+			t.Errorf("%+v: got %q", tc, got)
+		}
+	}
+}

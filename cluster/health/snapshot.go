@@ -125,7 +125,8 @@ func (s Snapshot) Undecided() string {
 }
 
 // Reason returns why the elected node has won, or why elections have no winner. It adds what keeps
-// a winner from opening: failed promotions, or the wait for a standby in sync_mode strict.
+// a winner from opening: failed promotions, or the wait for a standby in sync_mode strict. While no
+// node is active, it also names the managers that hold no election, and so report no outcome.
 func (s Snapshot) Reason() string {
 	winner := s.Node(s.View.Elected.Node)
 	reason := s.View.Elected.Reason
@@ -134,8 +135,18 @@ func (s Snapshot) Reason() string {
 		reason += "; with sync_mode=strict, " + winner.Name + " waits for a standby before it opens"
 	}
 	for _, n := range s.Nodes {
-		if n.Kind.HasDatabase() && n.Report.PromotionError != "" && s.Active() == "" {
-			reason += "; the last promotion of " + n.Name + " has failed: " + cluster.OneLine(n.Report.PromotionError)
+		r := n.Report
+		if !n.Kind.HasDatabase() || s.Active() != "" {
+			continue
+		}
+		if r.PromotionError != "" {
+			reason += "; the last promotion of " + n.Name + " has failed: " + cluster.OneLine(r.PromotionError)
+		}
+		if r.State == cluster.Rejoining || r.State == cluster.Failed {
+			reason += "; " + n.Name + " cannot be elected in the state " + string(r.State)
+			if r.Settings.Problem != "" {
+				reason += ": " + cluster.OneLine(r.Settings.Problem)
+			}
 		}
 	}
 	return cmp.Or(s.Undecided(), reason)
