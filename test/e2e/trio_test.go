@@ -84,7 +84,7 @@ func keys(t *testing.T, raw json.RawMessage) []string {
 
 func commandOutput(t *testing.T, g *testCluster) {
 	for _, raw := range clusterJSON[[]json.RawMessage](t, g, "node2", "nodes", "list") {
-		if got, want := keys(t, raw), []string{"checks", "epoch", "files", "host_ip", "kind", "lag_bytes", "name", "options", "programs", "state", "timeline", "version"}; !slices.Equal(got, want) {
+		if got, want := keys(t, raw), []string{"checks", "epoch", "files", "host_ip", "kind", "lag_bytes", "name", "options", "position", "programs", "state", "timeline", "version"}; !slices.Equal(got, want) {
 			t.Errorf("nodes list has %v, not %v", got, want)
 		}
 		var n nodeJSON
