@@ -72,3 +72,21 @@ func TestReportNamesMissingListenAddress(t *testing.T) {
 		a.wantProblem(t, c.want)
 	}
 }
+
+// PostgreSQL removes standby.signal at the end of a promotion, and exits if it is missing.
+func TestPromoteWithoutStandbySignal(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	_, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	signal := b.Instance.DataDir + "/standby.signal"
+	must(t, os.Remove(signal))
+	_, err := b.Replication.Detach(ctx)
+	must(t, err)
+	for range 2 { // the second call finds a primary
+		_, err = b.Replication.Promote(ctx)
+		must(t, err)
+		if _, err := os.Stat(signal); err == nil {
+			t.Error("the primary has standby.signal")
+		}
+	}
+}

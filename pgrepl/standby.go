@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"strconv"
 	"sync/atomic"
 	"time"
@@ -176,6 +177,9 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 	if err := r.forgetBeforeFork(ctx); err != nil {
 		return wal.Position{}, err
 	}
+	if err := r.restoreStandbySignal(ctx); err != nil {
+		return wal.Position{}, err
+	}
 	var asked string
 	if err := r.sessions.row(ctx, promoteSQL, nil, &asked); err != nil {
 		return wal.Position{}, err
@@ -216,6 +220,20 @@ func (r *Replication) Promote(ctx context.Context) (_ wal.Position, err error) {
 		r.cfg.Logger.Warn("could not write the segment of a skipped timeline; a standby that lags may be cloned", "error", err)
 	}
 	return p, nil
+}
+
+// restoreStandbySignal creates standby.signal again if it was deleted while the standby ran.
+// PostgreSQL removes that file at the end of a promotion, and exits if it cannot.
+func (r *Replication) restoreStandbySignal(ctx context.Context) error {
+	signal := filepath.Join(r.cfg.DataDir, standbySignal)
+	if exists(signal) {
+		return nil
+	}
+	var standby bool
+	if err := r.sessions.row(ctx, "select pg_is_in_recovery()", nil, &standby); err != nil || !standby {
+		return err
+	}
+	return r.user.writeFile(signal, "", 0o600)
 }
 
 // replayConflictTimeout is how often a detach or a promotion ends the sessions that block replay.
