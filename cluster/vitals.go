@@ -33,6 +33,8 @@ type Vitals struct {
 	Disabled []string `json:"disabled,omitempty"`
 	// StrayServers has the addresses of Consul's servers that belong to no manager or witness.
 	StrayServers []string `json:"stray_servers,omitempty"`
+	// RaftBehind is true if this node's Consul server does not store the leader's changes.
+	RaftBehind bool `json:"raft_behind,omitempty"`
 
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`

@@ -81,6 +81,9 @@ func Run(ctx context.Context, host *node.Host) error {
 		view := func() cluster.View { v, _ := m.observer.recent(); return v }
 		group.Go(func() error { m.vitals.watchServers(ctx, view, reg.Raft.Addresses); return nil })
 	}
+	if host.Record.Node.Kind.Votes() {
+		group.Go(func() error { m.vitals.watchRaftLog(ctx, reg.Raft.Indexes); return nil })
+	}
 	group.Go(func() error { return m.serveSocket(ctx) })
 	group.Go(func() error { return m.serveDashboard(ctx) })
 	return group.Wait()

@@ -35,3 +35,17 @@ func (v *vitals) watchServers(ctx context.Context, view func() cluster.View, lis
 		v.strayServers.Store(&strays)
 	}
 }
+
+// watchRaftLog reports whether this node's Consul server lacks a change that the leader had one
+// period ago, until ctx ends. A server that cannot write its log still answers Raft's heartbeats.
+func (v *vitals) watchRaftLog(ctx context.Context, indexes func(context.Context) (leader, local uint64, err error)) {
+	var before uint64
+	for wait.Sleep(ctx, measureEvery) == nil {
+		leader, local, err := indexes(ctx)
+		if err != nil {
+			continue // another alarm reports that Consul cannot be read
+		}
+		v.raftBehind.Store(local < min(before, leader)) // a restore of Consul lowers the index
+		before = leader
+	}
+}

@@ -49,3 +49,34 @@ func TestNoServerIsAStrayWithoutAView(t *testing.T) {
 		}
 	})
 }
+
+func TestAServerThatStaysBehindIsReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		steps := []struct {
+			name          string
+			leader, local uint64
+			err           error
+			want          bool
+		}{
+			{"the first look", 10, 9, nil, false},
+			{"each look meets a change on its way", 12, 11, nil, false},
+			{"it has not stored that change", 12, 11, nil, true},
+			{"no answer ends nothing", 0, 0, context.DeadlineExceeded, true},
+			{"it has caught up", 12, 12, nil, false},
+			{"an older state on all servers", 5, 5, nil, false},
+		}
+		var v vitals
+		began := time.Now()
+		go v.watchRaftLog(t.Context(), func(context.Context) (uint64, uint64, error) {
+			step := steps[time.Since(began)/measureEvery-1]
+			return step.leader, step.local, step.err
+		})
+		for _, step := range steps {
+			time.Sleep(measureEvery)
+			synctest.Wait()
+			if got := v.raftBehind.Load(); got != step.want {
+				t.Errorf("%s: got %v", step.name, got)
+			}
+		}
+	})
+}

@@ -34,6 +34,7 @@ type vitals struct {
 	closedPorts  atomic.Pointer[[]string] // set by watchPorts
 	disabled     atomic.Pointer[[]string] // set by watchBoot
 	strayServers atomic.Pointer[[]string] // set by watchServers
+	raftBehind   atomic.Bool              // set by watchRaftLog
 	unitsRefused atomic.Bool              // set by watchPolkit
 }
 
@@ -45,7 +46,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
 		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
-		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load()}
+		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
 	v.last.UnreadableKey, v.last.RenewalStuck = v.unreadableKey(), v.isRenewalStuck()
 	if report := v.backups.Load(); report != nil {

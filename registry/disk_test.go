@@ -97,6 +97,46 @@ func TestFormerLeaderRestartsAfterAFailedDrop(t *testing.T) {
 	}
 }
 
+// A server that cannot write Raft's log still answers heartbeats, and forwards requests. Only its
+// index shows that the other servers have lost its vote.
+func TestIndexesShowAServerThatCannotWrite(t *testing.T) {
+	t.Parallel()
+	dir, ok := smallDisk(t, roomForNoFile)
+	if !ok {
+		return
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	full, others := startLeaderOn(ctx, t, dir, "127.10.1.187", "127.10.1.188", "127.10.1.189")
+	raft := full.Client().Raft
+	check(t, raft.Transfer(ctx, others[0].Config.Name))
+	waitUntilBehind := func(want bool) {
+		check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+			leader, local, err := raft.Indexes(ctx)
+			return err == nil && local < leader == want, nil
+		}))
+	}
+	writeKey(ctx, t, "test/common", append(others, full)...)
+	waitUntilBehind(false)
+
+	filler := fillDisk(t, dir)
+	_, err := kvOf(t, others[0]).Put(&api.KVPair{Key: "test/large", Value: make([]byte, 64<<10)}, nil) // needs a new page
+	check(t, err)
+	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return strings.Contains(full.Log(), "failed to append to logs"), nil }))
+	waitUntilBehind(true)
+	check(t, os.Remove(filler))
+	waitUntilBehind(false)
+}
+
+// fillDisk fills a smallDisk that a server runs on, and returns the file that takes the room.
+func fillDisk(t *testing.T, dir string) (filler string) {
+	filler = filepath.Join(dir, "filler")
+	if err := os.WriteFile(filler, make([]byte, 30<<20), 0o600); !errors.Is(err, syscall.ENOSPC) {
+		t.Fatalf("got %v, want a full disk", err)
+	}
+	return filler
+}
+
 // startLeaderOn starts three servers. The first is the leader, and has its data in dir.
 func startLeaderOn(ctx context.Context, t *testing.T, dir, first, second, third string) (leader *registrytest.Server, others []*registrytest.Server) {
 	leader = registrytest.StartWith(t, registry.AgentConfig{ // slow, so that it leads alone for 1.5 s
@@ -123,10 +163,7 @@ func replaceLeaderWithFullDisk(ctx context.Context, t *testing.T, full *registry
 		t.Fatal("one server of three has committed a write")
 	}
 	full.Signal(syscall.SIGSTOP)
-	filler = filepath.Join(full.Config.DataDir, "filler")
-	if err := os.WriteFile(filler, make([]byte, 30<<20), 0o600); !errors.Is(err, syscall.ENOSPC) {
-		t.Fatalf("got %v, want a full disk", err)
-	}
+	filler = fillDisk(t, full.Config.DataDir)
 	for _, s := range others {
 		s.StartAlone()
 	}

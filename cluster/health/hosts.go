@@ -140,6 +140,10 @@ func (j *judge) daemons(n Node) {
 		j.add(Daemon, n.Name, Warning, "Check the firewalls between these hosts; see docs/reference/ports.md.",
 			"%s cannot open new connections to %s, so the next failover may fail", n.Name, strings.Join(closed, ", ")).addCauses("ports")
 	}
+	if n.Report.Vitals.RaftBehind && !j.IsStale() && !agentDown {
+		j.add(Daemon, n.Name, Warning, "See 'journalctl -u understudy-consul' there. Check that /var/lib/understudy is writable and has room, "+
+			"and then restart that unit.", "Consul on %s does not store changes, so the next failover may fail", n.Name).addCauses("raft")
+	}
 	if n.Report.Vitals.UnitsRefused {
 		j.add(Daemon, n.Name, Warning, "Run 'understudy install-permissions' there, and see 'systemctl status polkit'. "+
 			"Make configuration management keep /etc/polkit-1/rules.d/50-understudy.rules.",

@@ -1,0 +1,26 @@
+package registry
+
+import (
+	"context"
+
+	"github.com/hashicorp/consul/api"
+)
+
+// keyUnused is never written. For a missing key, Consul returns the index of its last change to any.
+const keyUnused = prefix + "unused"
+
+// Indexes returns the Raft index of the last change to a key: on Consul's leader, and then on the
+// local server.
+func (c *Raft) Indexes(ctx context.Context) (leader, local uint64, err error) {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	_, there, err := c.api.KV().Get(keyUnused, reading(ctx))
+	if err != nil {
+		return 0, 0, failed("read the index of Consul's leader", err)
+	}
+	_, here, err := c.api.KV().Get(keyUnused, (&api.QueryOptions{AllowStale: true}).WithContext(ctx))
+	if err != nil {
+		return 0, 0, failed("read the index of the local server", err)
+	}
+	return there.LastIndex, here.LastIndex, nil
+}
