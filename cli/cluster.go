@@ -137,7 +137,7 @@ func joinCommand() *urfave.Command {
 				became = string(kind)
 			}
 			fmt.Fprintf(out(c), "%s is a %s of cluster %s.\n", h.Record.Node.Name, became, h.Record.Info.ID)
-			printWarnings(out(c), collationWarning(ctx, h), walRoomWarning(ctx, h))
+			printWarnings(out(c), compatibilityWarning(ctx, h), walRoomWarning(ctx, h))
 			return nil
 		},
 	}
@@ -190,8 +190,8 @@ func walRoomWarning(ctx context.Context, h *node.Host) string {
 	}
 }
 
-// collationWarning is empty unless this host may sort text differently from the database's indexes.
-func collationWarning(ctx context.Context, h *node.Host) string {
+// compatibilityWarning is empty unless this host has other collations, or lacks an extension.
+func compatibilityWarning(ctx context.Context, h *node.Host) string {
 	if !h.Record.Node.Kind.HasDatabase() {
 		return ""
 	}
@@ -202,7 +202,7 @@ func collationWarning(ctx context.Context, h *node.Host) string {
 	defer pg.Close()
 	ctx, cancel := context.WithTimeout(ctx, joinStepTimeout)
 	defer cancel()
-	mismatch, err := pg.Monitor.CheckCollations(ctx)
+	mismatch, err := pg.Monitor.CheckCompatibility(ctx)
 	if err != nil {
 		return err.Error()
 	}

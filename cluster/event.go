@@ -42,7 +42,7 @@ const (
 	EventDivergence  = "divergence"  // summary of an export; none if it has failed
 	EventFiles       = "files"       // none: merges, conflicts, held removals, lagging standbys
 	EventConfig      = "config"      // none: a revision was recorded or installed, or cannot be
-	EventCollation   = "collation"   // none: a node's collations differ, or match again
+	EventCollation   = "collation"   // none: a node's collations or extensions differ, or match again
 	EventCheck       = "check"       // AppCheck: an application check fails, or passes again
 	EventMaintenance = "maintenance" // none
 	EventAddress     = "address"     // AddressReport

@@ -107,7 +107,8 @@ type Report struct {
 	ObservedAt time.Time `json:"observed_at,omitzero"`
 	Replayed   wal.LSN   `json:"replayed,omitempty"`
 
-	CollationsDiffer bool `json:"collations_differ,omitempty"` // Warning says how
+	// Incompatible is set if the host has other collations, or lacks an extension. Warning says how.
+	Incompatible bool `json:"collations_differ,omitempty"`
 	// ProgressIn is the epoch whose active node should keep waiting for this standby; see Progress.
 	ProgressIn Epoch `json:"progress_in,omitempty"`
 

@@ -78,7 +78,7 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 	r.Undecided, r.ProgressIn = h.elector.whyUndecided(view), h.progress.epoch(view.Options(h.Node))
 	r.PromotionError = h.promoter.whyFailed()
 	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.problemOutsideMaintenance(h.AlwaysUnits))
-	r.Warning, r.CollationsDiffer = h.eligibility.warning(), h.eligibility.collationMismatch() != ""
+	r.Warning, r.Incompatible = h.eligibility.warning(), h.eligibility.incompatibility() != ""
 	services := h.Services()
 	r.Checks, r.Programs, r.Maintenance = services.Checks, services.Programs, view.Maintenance()
 	r.CheckTimes = services.CheckTimes

@@ -14,8 +14,8 @@ import (
 const (
 	// The periods differ from the driver's tick, so that the simulator's order never depends on
 	// chance.
-	unitsPeriod      = tick - 13*time.Millisecond - time.Nanosecond
-	collationsPeriod = time.Minute + time.Nanosecond
+	unitsPeriod         = tick - 13*time.Millisecond - time.Nanosecond
+	compatibilityPeriod = time.Minute + time.Nanosecond
 
 	// failureMemory is how long a node is avoided after the application has failed on it while it
 	// was active. An idle standby may not show the fault, so a bad release would otherwise move the
@@ -33,7 +33,7 @@ type eligibility struct {
 
 	mu           sync.Mutex
 	shuttingDown bool
-	collations   string    // those that differ from the indexes
+	mismatch     string    // the last result of CheckCompatibility
 	appFailedAt  time.Time // when this node last handed over for that reason
 }
 
@@ -58,7 +58,7 @@ func (e *eligibility) notReadyReason() string {
 
 // warning returns why another node should rather be active, apart from units that fail now.
 func (e *eligibility) warning() string {
-	if mismatch := e.collationMismatch(); mismatch != "" { // first, because an alarm quotes it
+	if mismatch := e.incompatibility(); mismatch != "" { // first, because an alarm quotes it
 		return mismatch
 	}
 	for _, s := range e.configStatus() {
@@ -105,10 +105,10 @@ func (e *eligibility) staleFiles() string {
 	return e.Files().StaleReason(e.HasFolders)
 }
 
-func (e *eligibility) collationMismatch() string {
+func (e *eligibility) incompatibility() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.collations
+	return e.mismatch
 }
 
 func (e *eligibility) setShuttingDown(down bool) {
@@ -123,27 +123,27 @@ func (e *eligibility) recordAppFailure() {
 	e.appFailedAt = time.Now()
 }
 
-// watchCollations notices when this host sorts text in another order than the indexes do, or lacks
-// the locale of a database.
-func (e *eligibility) watchCollations(ctx context.Context) {
+// watchCompatibility notices when this host sorts text in another order than the indexes do, or
+// lacks a locale or an extension.
+func (e *eligibility) watchCompatibility(ctx context.Context) {
 	for pause := unitsPeriod / 2; wait.Sleep(ctx, pause) == nil; {
 		epoch := e.view.get().Elected.Epoch
 		if pause = unitsPeriod; e.db.cached().Running != cluster.Yes {
 			continue
 		}
 		try, cancel := context.WithTimeout(ctx, actionTimeout)
-		mismatch, err := e.Postgres.CheckCollations(try)
+		mismatch, err := e.Postgres.CheckCompatibility(try)
 		cancel()
-		if pause = collationsPeriod; err != nil {
-			e.Log.Warn("collations not checked", "error", err)
+		if pause = compatibilityPeriod; err != nil {
+			e.Log.Warn("collations and extensions not checked", "error", err)
 			continue
 		}
 		e.mu.Lock()
-		changed := mismatch != e.collations
-		e.collations = mismatch
+		changed := mismatch != e.mismatch
+		e.mismatch = mismatch
 		e.mu.Unlock()
 		if changed {
-			message := e.Node + ": " + cmp.Or(mismatch, "its collations match the indexes again")
+			message := e.Node + ": " + cmp.Or(mismatch, "its collations and extensions match the databases again")
 			e.Journal.Write(cluster.EventCollation, epoch, message, nil)
 		}
 	}

@@ -163,7 +163,7 @@ func (p *fakePG) PrepareStart(context.Context) error {
 	return nil
 }
 
-func (p *fakePG) CheckCollations(context.Context) (string, error) {
+func (p *fakePG) CheckCompatibility(context.Context) (string, error) {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	return p.collations, nil

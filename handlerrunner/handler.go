@@ -131,7 +131,7 @@ func (h *Handler) Run(ctx context.Context) error {
 	h.background.Go(func() { h.auto.watchPreferred(ctx) })
 	if h.Kind.HasDatabase() {
 		h.background.Go(func() { h.auto.watchFaults(ctx) })
-		h.background.Go(func() { h.eligibility.watchCollations(ctx) })
+		h.background.Go(func() { h.eligibility.watchCompatibility(ctx) })
 		h.background.Go(func() { h.minority.keepRenewingDeadman(ctx) })
 	}
 	watching := make(chan error, 1)

@@ -71,9 +71,9 @@ type Postgres interface {
 	Observe(ctx context.Context) (cluster.Database, error)
 	// History returns the ancestors of a timeline that this server knows.
 	History(ctx context.Context, tl wal.Timeline) (wal.History, error)
-	// CheckCollations describes the collations whose version on this host is not the one that the
-	// indexes were built with. It returns "" if there are none.
-	CheckCollations(ctx context.Context) (string, error)
+	// CheckCompatibility describes the collations that differ on this host, and the locales and
+	// extensions that it lacks. It returns "" if there are none.
+	CheckCompatibility(ctx context.Context) (string, error)
 	// AllowClients admits clients, or ends their sessions and denies new ones.
 	AllowClients(ctx context.Context, open bool) error
 	// Checkpoint takes an immediate checkpoint.

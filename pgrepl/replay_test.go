@@ -196,12 +196,12 @@ func TestPartialRecordPastTheForkNeedsNoRewind(t *testing.T) {
 	waitFor(t, "c is on the new timeline", func() bool { return c.Monitor.Observe(ctx).Position.Timeline == fork.Timeline })
 }
 
-func TestCheckCollations(t *testing.T) {
+func TestCheckCompatibility(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.51")
 	check := func() string {
-		mismatch, err := a.Monitor.CheckCollations(ctx)
+		mismatch, err := a.Monitor.CheckCompatibility(ctx)
 		must(t, err)
 		return mismatch
 	}

@@ -39,9 +39,9 @@ func (f Fault) IsCuredBy(r cluster.Report, own cluster.FilesReport, m *cluster.M
 	if f == FolderFault {
 		works := !r.Files.At.IsZero() && r.Files.Problem == ""
 		_, compared := own.Peers[r.Node]
-		return works && compared && MissingChanges(r, own) <= changesInFlight && !r.CollationsDiffer
+		return works && compared && MissingChanges(r, own) <= changesInFlight && !r.Incompatible
 	}
-	return r.Checks.Outside(m).Steady() && (r.Warning == "" || f == LocalAppFault && !r.CollationsDiffer)
+	return r.Checks.Outside(m).Steady() && (r.Warning == "" || f == LocalAppFault && !r.Incompatible)
 }
 
 // MissingChanges returns how many changes of files a standby lacks. It cannot compare its files

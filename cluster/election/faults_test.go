@@ -50,7 +50,7 @@ func TestFaultIsCuredBy(t *testing.T) {
 	}{
 		{"healthy", cluster.Report{Files: files}, all},
 		{"the application failed there", cluster.Report{Files: files, Warning: "it failed"}, []Fault{LocalAppFault, FolderFault}},
-		{"other collations", cluster.Report{Files: files, Warning: "they differ", CollationsDiffer: true}, nil},
+		{"other collations", cluster.Report{Files: files, Warning: "they differ", Incompatible: true}, nil},
 		{"a check is not steady", cluster.Report{Files: files, Checks: cluster.AppChecks{{Status: cluster.AppStarting}}}, []Fault{FolderFault}},
 		{"its files are unknown", cluster.Report{}, app},
 		{"its files fail", cluster.Report{Files: cluster.FilesReport{At: at, Problem: "full"}}, app},

@@ -283,8 +283,9 @@ func (j *judge) database(n Node) {
 		j.add(Config, n.Name, Warning, "Run that statement as a superuser.",
 			"after a failover to %s, commits would skip the standbys; prevent that there with: %s", n.Name, fix).addCauses("synchronous_commit")
 	}
-	if r.CollationsDiffer {
-		j.add(Config, n.Name, Warning, `See "Collations differ" in docs/guides/troubleshooting.md.`, "on %s, %s", n.Name, r.Warning).addCauses("collations")
+	if r.Incompatible {
+		j.add(Config, n.Name, Warning, `See "Collations differ, or an extension is missing" in docs/guides/troubleshooting.md.`,
+			"on %s, %s", n.Name, r.Warning).addCauses("collations")
 	}
 }
 

@@ -74,7 +74,7 @@ var alarmCases = []struct {
 	{"", func(_ *Snapshot, _, b *Node) {
 		b.Report.Settings.AsyncCommits = "ALTER ROLE app RESET synchronous_commit"
 	}}, // an old report
-	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.CollationsDiffer, b.Report.Warning = true, "no locale" }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Incompatible, b.Report.Warning = true, "no locale" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ConfigProblem = "is invalid" }},
 	{"warning config a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Folders = map[string][]string{"/new": nil} }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) {

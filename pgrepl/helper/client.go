@@ -245,8 +245,8 @@ func (c *Client) ApplyShared(ctx context.Context, settings cluster.Options) (clu
 	return call[cluster.SettingsReport](ctx, c, "apply-shared", settings, quiet)
 }
 
-// CheckCollations describes the collations that differ from those of the indexes.
-func (c *Client) CheckCollations(ctx context.Context) (string, error) {
+// CheckCompatibility describes the collations that differ, and the extensions that are missing.
+func (c *Client) CheckCompatibility(ctx context.Context) (string, error) {
 	return call[string](ctx, c, "check-collations", none{}, quiet)
 }
 

@@ -104,7 +104,7 @@ func (s *Server) verbs() map[string]verb {
 		}),
 		"checksums":        returning(pg.Backups.Checksums),
 		"logins-wait":      returning(pg.Data.LoginsWait),
-		"check-collations": returning(pg.Monitor.CheckCollations),
+		"check-collations": returning(pg.Monitor.CheckCompatibility),
 
 		"history": with(func(ctx context.Context, tl wal.Timeline, _ func(string)) (any, error) {
 			return pg.Data.History(ctx, tl)
