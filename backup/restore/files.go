@@ -29,11 +29,10 @@ import (
 // backup shows before anything changes. The content of a link is its target.
 type stage string
 
+// file returns the path of a file's content. It depends on the mode and the owner, because the
+// application can give its own file the name, size and time of a secret.
 func (s stage) file(f cluster.FileVersion) string {
-	key := fmt.Appendf(nil, "%q %d %d", f.Path, f.Size, f.Written.UnixNano())
-	if f.Node == "" && f.ID == "" { // the application can give its own file the size and time of a secret
-		key = append(key, describeAccess(f)...)
-	}
+	key := fmt.Appendf(nil, "%q %d %d %v %v", f.Path, f.Size, f.Written.UnixNano(), f.Mode, f.Owner)
 	return filepath.Join(string(s), fmt.Sprintf("%x", sha256.Sum256(key)))
 }
 

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/node/config"
 )
 
@@ -114,6 +115,27 @@ func TestRestoreKeepsTheOwnerOfALiveFile(t *testing.T) {
 		must(t, from.fetch(t.Context(), files[1:], to))
 		if !to.has(files[1]) || to.has(own) {
 			t.Error("the stage must have the secret, but not as the application's file")
+		}
+	})
+}
+
+// A restore chooses its files again after the backup for an undo. By then the application may have
+// put its own file in the place of a secret whose version is in the stage.
+func TestRestoreKeepsTheOwnerOfAStagedVersion(t *testing.T) {
+	forEachSecret(t, func(t *testing.T, r rivals) {
+		own, secret := r.list(t)
+		at := own.Changed.Add(-time.Minute)
+		own.ID = "the backup for an undo"
+		secret.Path, secret.Node, secret.Changed, secret.Replaced = own.Path, "b", time.Time{}, at.Add(time.Second)
+		choose := func(later ...cluster.FileVersion) cluster.FileVersion {
+			files, _ := backups.FilesAt(at, backups.Listing{}, backups.Listing{At: time.Now(), Files: later},
+				backups.Versions{Folders: r.folders(), Kept: []cluster.FileVersion{secret}, Reach: true})
+			return files[0]
+		}
+		to := stage(t.TempDir())
+		must(t, to.put(choose(), func() (io.ReadCloser, error) { return os.Open(r.secret) }))
+		if second := choose(own); to.has(second) && describeAccess(second) != describeAccess(secret) {
+			t.Errorf("the restore would install the secret with %s", describeAccess(second))
 		}
 	})
 }
