@@ -78,6 +78,47 @@ func TestLinksInTheRepositoryDoNotRevealTheKey(t *testing.T) {
 	}
 }
 
+// If pgBackRest is to create a repository and finds one, it replaces a missing archive.info.copy
+// with a plain copy of archive.info.
+func TestCreatingTheRepositoryDoesNotRevealTheKey(t *testing.T) {
+	t.Parallel()
+	db, ctx := repositoryOf(t, pgtest.New(t, "127.71.5.135", pgtest.Fresh), pgtest.Dir(t)).Database, t.Context()
+	info, backups := filepath.Join(db.Path, "archive/understudy/archive.info"), filepath.Join(db.Path, "backup")
+	must(t, errors.Join(os.Remove(info+".copy"), os.Rename(backups, backups+".hidden")))
+	started := holdReader(t, filepath.Join(db.Local.DataDir, "global/pg_control"))
+	checked := holdReader(t, filepath.Join(backups+".hidden", "understudy/backup.info"))
+
+	created := make(chan error, 1)
+	go func() { created <- db.Init(ctx) }()
+	started(func() error { return os.Rename(backups+".hidden", backups) })
+	checked(func() error { return errors.Join(os.Remove(info), os.Symlink("/proc/self/environ", info)) })
+	if err := <-created; !strings.Contains(fmt.Sprint(err), "Permission denied") {
+		t.Errorf("got %v, want a refusal; does this kernel have Landlock?", err)
+	}
+	if copied, _ := os.ReadFile(info + ".copy"); strings.Contains(string(copied), db.Key) {
+		t.Error("the repository holds the key")
+	}
+}
+
+// holdReader takes a lease on a file, which holds up a reader. meanwhile waits for that reader,
+// calls do, and lets the reader continue.
+func holdReader(t *testing.T, file string) (meanwhile func(do func() error)) {
+	f, err := os.Open(file)
+	must(t, err)
+	t.Cleanup(func() { f.Close() })
+	_, err = unix.FcntlInt(f.Fd(), unix.F_SETLEASE, unix.F_WRLCK)
+	must(t, err)
+	return func(do func() error) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		must(t, wait.Until(ctx, 5*time.Millisecond, func() (bool, error) {
+			lease, err := unix.FcntlInt(f.Fd(), unix.F_GETLEASE, 0)
+			return lease != unix.F_WRLCK, err
+		}))
+		must(t, errors.Join(do(), f.Close()))
+	}
+}
+
 // linkWhenOpened creates a file with a lease, which holds up a writer. swap waits for that writer,
 // replaces the file with a link, and lets the writer continue.
 func linkWhenOpened(t *testing.T, file, target string) (swap func(context.Context)) {

@@ -166,7 +166,11 @@ func (r *Repository) Init(ctx context.Context) error {
 	} else if err != nil {
 		return err
 	}
-	return r.write(ctx, command.Op{Label: "create the repository", Argv: []string{verb, "--no-online", "--pg1-path=" + r.Local.DataDir}})
+	op := command.Op{Label: "create the repository", Argv: []string{verb, "--no-online", "--pg1-path=" + r.Local.DataDir}}
+	if r.S3 == nil { // stanza-create may copy an info file as a backup copies its manifest; see readable
+		op.Readable = withHostFiles(filepath.Join(r.Local.DataDir, "global", "pg_control"))
+	}
+	return r.write(ctx, op)
 }
 
 // Primary is the server on another host that the local standby streams from.
@@ -215,8 +219,8 @@ var hostFiles = []string{Program, "/lib", "/lib64", "/usr/lib", "/usr/share", "/
 // readable returns all that a backup may read outside the repository. pgBackRest copies a backup's
 // manifest as it is, and follows a link in its place. That would put any file into the repository
 // in plain text, also pgBackRest's own environment with the key.
-func (s Server) readable(primary *Primary) (all []string) {
-	paths := append([]string{s.DataDir}, hostFiles...)
+func (s Server) readable(primary *Primary) []string {
+	paths := []string{s.DataDir}
 	if primary != nil {
 		paths = append(paths, primary.Tunnel)
 	}
@@ -228,7 +232,12 @@ func (s Server) readable(primary *Primary) (all []string) {
 			}
 		}
 	}
-	for _, path := range paths {
+	return withHostFiles(paths...)
+}
+
+// withHostFiles returns the targets of paths and of hostFiles.
+func withHostFiles(paths ...string) (all []string) {
+	for _, path := range slices.Concat(paths, hostFiles) {
 		if target, err := filepath.EvalSymlinks(path); err == nil {
 			all = append(all, target)
 		}
