@@ -108,6 +108,10 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 		return nil
 	}
 	e.held[uint32(d.oid)] = lsnOrZero(d.confirmed)
+	if e.sum.DatabaseOIDs == nil {
+		e.sum.DatabaseOIDs = map[string]uint32{}
+	}
+	e.sum.DatabaseOIDs[d.name] = uint32(d.oid)
 	tables, err := layouts(ctx, c)
 	if err != nil {
 		return err

@@ -122,3 +122,22 @@ func TestApplyRefusesTheApplicationsRecord(t *testing.T) {
 	_, err := n.applyRows(t, "first", true, "t")
 	must(t, err)
 }
+
+// A role with CREATEDB swaps the names of its databases. The rows of its own table must not reach
+// the table of that name in the other database, where they would be jobs.
+func TestApplyRefusesAnotherDatabaseOfTheSameName(t *testing.T) {
+	t.Parallel()
+	const queue = "create schema understudy_jobs create table river_job (queue text)"
+	loser, winner, fork := newDiverged(t, "127.62.16.5", "create role app createdb",
+		"create database shop owner app", "create database spare owner app")
+	winner.sqlIn(t, "shop", queue)
+	loser.sqlIn(t, "spare", "set role app;"+queue)
+	loser.sqlIn(t, "spare", "set role app; insert into understudy_jobs.river_job values ('as-root')")
+	loser.sqlIn(t, "postgres", "set role app; alter database shop rename to former; alter database spare rename to shop")
+	loser.Kill(t)
+	dir := t.TempDir()
+	r, err := winner.applyWith(t, loser.export(t, fork, dir), dir, divergence.Options{Commit: true})
+	if r.Applied > 0 || err == nil || !strings.Contains(err.Error(), "another database") {
+		t.Errorf("%d applied, error %v; want a refusal", r.Applied, err)
+	}
+}

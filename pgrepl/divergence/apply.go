@@ -126,6 +126,9 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 		defer cancel()
 		_ = c.Close(ctx) // nothing depends on a clean close
 	}()
+	if err := s.checkDatabase(ctx, c, db); err != nil {
+		return err
+	}
 	report := *r
 	err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
 		a := applier{tx: tx, sum: s, options: o, report: &report, partial: s.partialTransactions(),
@@ -147,6 +150,20 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 		return ErrLocked
 	}
 	return err
+}
+
+// checkDatabase fails unless c is connected to the database that the export has read. A role with
+// CREATEDB can swap the names of its databases, and so pass its rows off as another owner's.
+func (s Summary) checkDatabase(ctx context.Context, c *pgx.Conn, name string) error {
+	var oid uint32
+	if err := c.QueryRow(ctx, "select oid from pg_database where datname = current_database()").Scan(&oid); err != nil {
+		return err
+	}
+	if exported, known := s.DatabaseOIDs[name]; known && oid != exported {
+		return fmt.Errorf("the export is of another database with this name (OID %d, not %d), because one was renamed or created again; "+
+			"review 'understudy divergence export --format sql %s', and run it by hand", exported, oid, s.ID)
+	}
+	return nil
 }
 
 // applier applies the changes of one database in one transaction.

@@ -55,6 +55,8 @@ type Summary struct {
 
 	// SQLASCII lists the databases whose encoding is SQL_ASCII.
 	SQLASCII []string `json:"sql_ascii,omitempty"`
+	// DatabaseOIDs has the databases whose rows were decoded, by name. Earlier versions lack it.
+	DatabaseOIDs map[string]uint32 `json:"database_oids,omitempty"`
 
 	// Complete is true if changes.jsonl and Sequences hold every change of data. Otherwise Missing
 	// gives the reasons, and Physical is the path of a copy of the data directory. A directory that
