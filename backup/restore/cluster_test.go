@@ -102,16 +102,16 @@ func TestUndoWithoutTheLastCommits(t *testing.T) {
 	}
 
 	now := time.Now()
-	_, err := h.Registry.Backups.Update(ctx, func(s *backups.State) {
+	state, err := h.Registry.Backups.Update(ctx, func(s *backups.State) {
 		s.Archive.End.Timeline = 1
 		s.Change(backups.WAL, func(run *backups.Run) { run.Succeeded = now })
 	})
 	must(t, err)
 	from := &past{Host: h, point: backup.Point{At: now.Add(-time.Hour), Branch: backups.Branch{Timeline: 1}}}
 	lastCommit := now.Add(-2 * time.Hour)
-	must(t, from.checkArchived(ctx, lastCommit)) // the database was idle
+	must(t, from.checkArchived(ctx, state, lastCommit)) // the database was idle
 	must(t, h.update(ctx, 1000, func(*cluster.Restore) (*cluster.Restore, error) { return nil, nil }))
-	if err := from.checkArchived(ctx, lastCommit); err == nil || !strings.Contains(err.Error(), "a restore has replaced that database") {
+	if err := from.checkArchived(ctx, state, lastCommit); err == nil || !strings.Contains(err.Error(), "a restore has replaced that database") {
 		t.Errorf("got %v, want a refusal", err)
 	}
 }

@@ -121,7 +121,13 @@ func (p *past) warnOfRoots(wanted []cluster.FileVersion) {
 	p.WarnOfUnsaved(backups.Under(p.point.Before.RootsIn(listed), listed))
 }
 
-func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) error {
+func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next wal.Timeline) (err error) {
+	var state backups.State
+	if p.Registry != nil { // first, because recovery may miss the WAL that is archived from now on
+		if state, err = registry.RetryRead(ctx, p.Registry.Backups.Get); err != nil {
+			return err
+		}
+	}
 	scratch, got, err := p.recover(ctx, pg, dir, next)
 	if err != nil {
 		return err
@@ -135,22 +141,22 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 	if p.Registry == nil || !got.OutOfWAL || p.point.IsDiscarded() { // no more of that WAL will come
 		return nil
 	}
-	return p.checkArchived(ctx, got.LastCommit)
+	return p.checkArchived(ctx, state, got.LastCommit)
 }
 
 // checkArchived is for a recovery that has run out of WAL. Either nothing was committed between
-// lastCommit and the requested time, or the archive lacks those commits.
-func (p *past) checkArchived(ctx context.Context, lastCommit time.Time) error {
+// lastCommit and the requested time, or the archive lacks those commits. state must be from before
+// that recovery.
+func (p *past) checkArchived(ctx context.Context, state backups.State, lastCommit time.Time) error {
 	view, err := p.view(ctx)
 	if err != nil {
 		return err
 	}
-	state, err := registry.RetryRead(ctx, p.Registry.Backups.Get)
 	known := []time.Time{state.ArchivedUntil(p.point.Branch, view, time.Now()), lastCommit, p.point.Base.Ended}
 	archived := slices.MaxFunc(known, time.Time.Compare)
 	switch until := archived.Local().Format(time.RFC3339Nano); {
-	case err != nil || !archived.Before(p.point.At):
-		return err
+	case !archived.Before(p.point.At):
+		return nil
 	case view.IsUndone(p.point.Branch.Timeline):
 		return fmt.Errorf("the archive has only the commits up to %[1]s, and a restore has replaced that database since. "+
 			"Any later commits are only in the database that it has kept. To restore without them, use --at %[1]s", until)
