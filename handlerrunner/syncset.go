@@ -16,6 +16,8 @@ import (
 const (
 	// dropAfter is how long a member of the sync set may be disconnected before it is dropped.
 	dropAfter = 2 * time.Second
+	// stuckAfter is how long a connected member may confirm nothing before it is dropped.
+	stuckAfter = 10 * time.Second
 	// releaseEvery is how often the row changes that all standbys have are released.
 	releaseEvery = 15 * time.Second
 	// slotsEvery is how often the slots are checked while a standby is missing. Its slot may have
@@ -113,13 +115,12 @@ func (s *syncSet) desired(view cluster.View, db cluster.Database) cluster.Quorum
 	others := s.otherManagers(view)
 	now, grace := time.Now(), view.Options("").Stretch(dropAfter)
 	standbys := s.connected.update(now, db, view.Sync.Members, grace)
-	// PostgreSQL keeps the connection of a standby that has lost power until wal_sender_timeout.
-	// With two managers and a witness, all commits would wait that long.
-	if len(view.Witnesses()) > 0 {
-		for _, name := range s.flushed.stalled(now, db, grace) {
-			if slices.Contains(s.Verdict().Missing, name) {
-				standbys = without(standbys, name)
-			}
+	// A connection proves little. A standby with a full disk keeps reconnecting. One that hangs or has
+	// lost power stays connected until wal_sender_timeout, which an operator may have raised.
+	for name, stalled := range s.flushed.stalledFor(now, db) {
+		isGone := stalled >= grace && len(view.Witnesses()) > 0 && slices.Contains(s.Verdict().Missing, name)
+		if isGone || stalled >= view.Options("").Stretch(stuckAfter) {
+			standbys = without(standbys, name)
 		}
 	}
 	standbys = slices.DeleteFunc(standbys, func(n string) bool { return !slices.Contains(others, n) })
@@ -336,18 +337,17 @@ type flush struct {
 	at  time.Time
 }
 
-// stalled notes the standbys' positions. It returns those that have been behind without any
-// progress for grace, connected or not.
-func (f lastFlushed) stalled(now time.Time, db cluster.Database, grace time.Duration) (names []string) {
+// stalledFor notes the standbys' positions. It returns how long each has been behind without any
+// progress, connected or not. A new connection has the position zero until it reports one.
+func (f lastFlushed) stalledFor(now time.Time, db cluster.Database) map[string]time.Duration {
 	for _, s := range db.Standbys {
-		if last, known := f[s.Name]; !known || s.Flushed != last.lsn || s.Flushed >= db.Position.LSN {
+		if last, known := f[s.Name]; !known || s.Flushed != 0 && s.Flushed != last.lsn || s.Flushed >= db.Position.LSN {
 			f[s.Name] = flush{s.Flushed, now}
 		}
 	}
+	stalled := map[string]time.Duration{}
 	for name, last := range f {
-		if now.Sub(last.at) >= grace {
-			names = append(names, name)
-		}
+		stalled[name] = now.Sub(last.at)
 	}
-	return names
+	return stalled
 }

@@ -74,6 +74,20 @@ func TestCaughtUp(t *testing.T) {
 	}
 }
 
+// A standby with a full disk reconnects all the time, and reports its old position or none.
+func TestReconnectingIsNoProgress(t *testing.T) {
+	f, began := lastFlushed{}, time.Now()
+	for second, c := range []struct {
+		flushed wal.LSN
+		want    time.Duration
+	}{{100, 0}, {0, time.Second}, {100, 2 * time.Second}, {0, 3 * time.Second}, {150, 0}, {200, 0}, {200, 0}} {
+		db := cluster.Database{Position: wal.Position{Timeline: 1, LSN: 200}, Standbys: []cluster.Downstream{{Name: "b", Flushed: c.flushed}}}
+		if got := f.stalledFor(began.Add(time.Duration(second)*time.Second), db)["b"]; got != c.want {
+			t.Errorf("after %d s at %s: stalled for %s, want %s", second, c.flushed, got, c.want)
+		}
+	}
+}
+
 // An unreadable state file is not mistaken for that of a new node.
 func TestNewRefusesABrokenState(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
