@@ -17,14 +17,15 @@ const rejoinEvery = 2 * time.Second
 // heals, gossip alone may take half a minute to bring their servers back. It never does if the
 // agents have restarted during the partition, because each side has then forgotten the other.
 //
-// A removed node is not a voter, and refuses probes once it knows of its removal.
+// A refusal counts as an answer. A voter that was down while this node joined refuses it, until it
+// has read the members from Consul. It may know no other agent that still runs.
 func (w *watcher) rejoin(ctx context.Context) {
 	running, err := w.Gossip.Running(ctx)
 	if err != nil {
 		w.Logger.Debug("cannot ask the local Consul agent for its members", "error", err)
 		return
 	}
-	for _, n := range w.answering(time.Now()) {
+	for _, n := range w.probedAs(time.Now(), connectivity.ProbeAnswered, connectivity.ProbeUnknown) {
 		if slices.Contains(running, n.Name) {
 			continue
 		}
@@ -37,13 +38,18 @@ func (w *watcher) rejoin(ctx context.Context) {
 }
 
 // answering returns the other voters that answered their latest probe recently.
-func (w *watcher) answering(now time.Time) (nodes []cluster.Node) {
+func (w *watcher) answering(now time.Time) []cluster.Node {
+	return w.probedAs(now, connectivity.ProbeAnswered)
+}
+
+// probedAs returns the other voters whose latest probe is recent, and has one of these results.
+func (w *watcher) probedAs(now time.Time, results ...connectivity.ProbeResult) (nodes []cluster.Node) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	fresh := w.members.Options.Stretch(freshFor)
 	for _, n := range w.members.Voters {
 		c := w.contacts[n.Name]
-		if n.Name != w.Node && c.Result == connectivity.ProbeAnswered && now.Sub(c.At) <= fresh {
+		if n.Name != w.Node && slices.Contains(results, c.Result) && now.Sub(c.At) <= fresh {
 			nodes = append(nodes, n)
 		}
 	}

@@ -1,6 +1,7 @@
 package watcher
 
 import (
+	"errors"
 	"slices"
 	"syscall"
 	"testing"
@@ -40,5 +41,22 @@ func TestLostMembersAreRejoined(t *testing.T) {
 		if got := joined(); len(got) != 0 {
 			t.Errorf("joined %v although no member answers", got)
 		}
+	})
+}
+
+// A voter that was down while this node joined refuses its probes. It learns of this node only from
+// Consul, and all the agents that it knows may be gone.
+func TestVoterThatRefusesProbesIsRejoined(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := healthyTrio(t)
+		b.network.peers["node2"] = errors.New("node1 is not a member of the cluster, as far as this node knows")
+		b.network.lost = []string{"node2"}
+		defer b.run()()
+		time.Sleep(5 * time.Second)
+		b.network.change(func() {
+			if !slices.Contains(b.network.joined, "10.0.0.2") {
+				t.Errorf("joined %v, want node2", b.network.joined)
+			}
+		})
 	})
 }

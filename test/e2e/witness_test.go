@@ -268,3 +268,35 @@ func witnessRemoved(t *testing.T, g *testCluster) {
 	expect(t, g.cluster(t, "witness", "teardown", "--yes"), 0, "no longer belongs to a cluster")
 	g.waitHealthy(t, "node1", 2)
 }
+
+// The witness is down while the standby is replaced. When the active node is lost, the witness
+// returns. It is a majority with the new standby, although it has never heard of that one.
+func TestVoterMissesAReplacement(t *testing.T) {
+	t.Parallel()
+	g := installHosts(t, "mr", "127.40.80.", 4)
+	expect(t, g.start(t, "node1", "--options", "check_ttl_multiplier=3"), 0)
+	expect(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0)
+	expect(t, g.join(t, "node3", g.token(t, "node1", "--kind", "witness"), "node1", "--kind", "witness"), 0)
+	g.waitHealthy(t, "node1", 3)
+
+	g.mustDev(t, "kill", "node3")
+	expect(t, g.join(t, "node4", g.token(t, "node1"), "node1"), 0)
+	expect(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0)
+	eventually(t, "node4 has every commit", func() error {
+		if r := g.cluster(t, "node1", "status"); !strings.Contains(r.out, "on 1 of [node4]") {
+			return fmt.Errorf("%v", r)
+		}
+		return nil
+	})
+	g.mustDev(t, "kill", "node1")
+	g.mustDev(t, "start", "node3")
+	for _, from := range []string{"node4", "node3"} {
+		eventually(t, from+" sees node4 active in the majority", func() error {
+			if s, r := g.tryStatus(t, from); s.Active != "node4" || strings.Contains(r.out, "cut_off") {
+				return fmt.Errorf("%v", r)
+			}
+			return nil
+		})
+	}
+	g.waitWritable(t, "node4")
+}
