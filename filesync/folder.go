@@ -30,6 +30,7 @@ type folder struct {
 	tempPrefix  string // of this process' temporary files
 	temps       atomic.Uint64
 	indexLost   atomic.Bool // the index was lost, and the node has not been active since
+	wasActive   atomic.Bool // this process has seen its node active, so that was after the boot
 	hungPeers   sync.Map    // names of the peers whose folder fails, and that have not answered a request
 
 	top         atomic.Pointer[localTop] // nil before the first scan
@@ -142,6 +143,7 @@ func (f *folder) applyRole() (active string) {
 	})
 	if active == f.engine.opts.Name {
 		f.indexLost.Store(false)
+		f.wasActive.Store(true)
 	}
 	return active
 }

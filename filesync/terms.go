@@ -212,7 +212,8 @@ func (t *terms) isOverdue(changed time.Time) bool {
 func (s *session) closeTermAfterBoot() error {
 	term, active := s.engine.opts.Term(), s.applyRole()
 	replaced := active != "" && active != s.engine.opts.Name
-	if term.Serving && !replaced { // in a paused cluster, a term can continue after a boot
+	// In a paused cluster, a term can continue after a boot, and end during the first scan.
+	if term.Serving && !replaced || s.wasActive.Load() {
 		s.termBeforeBoot = ""
 	}
 	if term.Serving || !replaced || term.ID == "" || term.ID != s.termBeforeBoot {
