@@ -80,6 +80,7 @@ func TestARunnerCannotHideDamage(t *testing.T) {
 	a.rot("photo", "g00d")
 	a.run()
 	a.sendTo()
+	eventually(t, "a knows that it is active", func() bool { return a.engine.folders[0].applyRole() == "a" })
 	good, damaged := sha256.Sum256([]byte("good")), sha256.Sum256([]byte("g00d"))
 	for _, hash := range [][]byte{good[:], damaged[:], nil} {
 		_, err := a.engine.folders[0].readForPeer("photo", &protocol.Request{Size: 4, Hash: hash})
