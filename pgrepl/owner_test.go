@@ -137,7 +137,28 @@ func TestApplyRefusesAnotherDatabaseOfTheSameName(t *testing.T) {
 	loser.Kill(t)
 	dir := t.TempDir()
 	r, err := winner.applyWith(t, loser.export(t, fork, dir), dir, divergence.Options{Commit: true})
-	if r.Applied > 0 || err == nil || !strings.Contains(err.Error(), "another database") {
-		t.Errorf("%d applied, error %v; want a refusal", r.Applied, err)
+	must(t, err)
+	if got := conflictsOf(r); r.Applied > 0 || len(got) != 1 || !strings.Contains(got[0], "insert river_job: another database") {
+		t.Errorf("%d applied, conflicts %q; want only a conflict", r.Applied, got)
+	}
+}
+
+// A database that was created again, as a nightly copy is, must not keep apply from the others.
+func TestApplyContinuesAfterADatabaseThatWasCreatedAgain(t *testing.T) {
+	t.Parallel()
+	const notes = "create table notes (id serial primary key)"
+	loser, winner, fork := newDiverged(t, "127.62.16.6", "create database copy")
+	loser.sqlIn(t, "copy", notes)
+	loser.sqlIn(t, "copy", "insert into notes default values")
+	loser.sql(t, "insert into keyed values (100)")
+	loser.Kill(t)
+	winner.sql(t, "drop database copy")
+	winner.sql(t, "create database copy")
+	winner.sqlIn(t, "copy", notes)
+	dir := t.TempDir()
+	r, err := winner.applyWith(t, loser.export(t, fork, dir), dir, divergence.Options{Commit: true})
+	must(t, err)
+	if got := conflictsOf(r); r.Applied != 1 || len(got) != 1 || !strings.Contains(got[0], "insert notes: another database") {
+		t.Errorf("%d applied, conflicts %q; want one of each", r.Applied, got)
 	}
 }

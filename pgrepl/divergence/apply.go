@@ -126,8 +126,17 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 		defer cancel()
 		_ = c.Close(ctx) // nothing depends on a clean close
 	}()
-	if err := s.checkDatabase(ctx, c, db); err != nil {
+	var oid uint32
+	if err := c.QueryRow(ctx, "select oid from pg_database where datname = current_database()").Scan(&oid); err != nil {
 		return err
+	}
+	// A role with CREATEDB can swap the names of its databases, and so pass its rows off as another
+	// owner's. No row of this database is applied, so none can break a reference.
+	if exported, known := s.DatabaseOIDs[db]; known && oid != exported {
+		for _, change := range changes {
+			r.Conflicts = append(r.Conflicts, Conflict{change, "another database has this name now"})
+		}
+		return nil
 	}
 	report := *r
 	err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
@@ -150,20 +159,6 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 		return ErrLocked
 	}
 	return err
-}
-
-// checkDatabase fails unless c is connected to the database that the export has read. A role with
-// CREATEDB can swap the names of its databases, and so pass its rows off as another owner's.
-func (s Summary) checkDatabase(ctx context.Context, c *pgx.Conn, name string) error {
-	var oid uint32
-	if err := c.QueryRow(ctx, "select oid from pg_database where datname = current_database()").Scan(&oid); err != nil {
-		return err
-	}
-	if exported, known := s.DatabaseOIDs[name]; known && oid != exported {
-		return fmt.Errorf("the export is of another database with this name (OID %d, not %d), because one was renamed or created again; "+
-			"review 'understudy divergence export --format sql %s', and run it by hand", exported, oid, s.ID)
-	}
-	return nil
 }
 
 // applier applies the changes of one database in one transaction.
