@@ -140,3 +140,18 @@ func linkWhenOpened(t *testing.T, file, target string) (swap func(context.Contex
 		}
 	}
 }
+
+// pgBackRest may read little while it prepares the repository for another database, as after a
+// major upgrade. That must be enough, also if the data directory is a link.
+func TestRepositoryTakesAnotherDatabaseBehindALink(t *testing.T) {
+	t.Parallel()
+	db, ctx := repositoryOf(t, pgtest.New(t, "127.71.5.136", pgtest.Fresh), pgtest.Dir(t)).Database, t.Context()
+	former, err := db.Info(ctx)
+	must(t, err)
+	other := pgtest.New(t, "127.71.5.137", pgtest.Fresh)
+	db.Local.DataDir = filepath.Join(other.Root, "link")
+	must(t, errors.Join(os.Symlink(other.DataDir, db.Local.DataDir), db.Init(ctx)))
+	if now, err := db.Info(ctx); err != nil || now.SystemID == former.SystemID {
+		t.Errorf("got database %s (%v), want another one than %s", now.SystemID, err, former.SystemID)
+	}
+}
