@@ -31,6 +31,7 @@ type job struct {
 	owner        localOwner // of New
 	hardLinked   bool       // a change in place would reach the file's other names too
 	noVersion    bool       // there was no room to keep the data of Old
+	inTerm       bool       // the application may write to the folder meanwhile
 
 	temp  string    // the new file, until it has its name
 	made  tree.ID   // of that file, if it is a regular one
@@ -304,10 +305,12 @@ func (j *job) changeDisk() error {
 		err = j.root.Chown(j.New.Name, j.seen, j.owner.uid, j.owner.gid)
 	case j.change() == metaChange:
 		err = j.root.SetMetaOf(j.New.Name, j.seen, j.meta())
-	case j.Old.State == replica.Present && j.Old.Kind == replica.File:
-		err = j.session.unlink(j.root, j.New.Name, j.replace)
-	default:
+	case j.Old.State != replica.Present || j.Old.Kind != replica.File:
 		err = j.replace()
+	case j.inTerm:
+		err = j.session.unlink(j.root, j.New.Name, j.displace)
+	default:
+		err = j.session.unlink(j.root, j.New.Name, j.replace)
 	}
 	if err != nil || j.New.State != replica.Present {
 		return err

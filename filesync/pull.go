@@ -227,6 +227,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	phase := p.terms.phase(term)
 	mayBeReplaced := phase == termMinority || phase == termEnding && !term.Promoting
 	for _, j := range jobs {
+		j.inTerm = phase != termClosed
 		if mayBeReplaced && j.Action == replica.Follow {
 			j.New.AfterTerm = term.ID
 		}

@@ -50,6 +50,12 @@ func (i Info) isSameFile(other Info) bool {
 	return i.ID == other.ID && i.Mode == other.Mode && i.UID == other.UID && i.GID == other.GID
 }
 
+// IsUnchangedSince reports whether this is the same file as before, with the same size and
+// modification time. It ignores ctime, which a rename changes.
+func (i Info) IsUnchangedSince(before Info) bool {
+	return i.isSameFile(before) && i.Size == before.Size && i.ModTime.Equal(before.ModTime)
+}
+
 // Stat describes a name. It does not follow a symbolic link.
 func (d *Dir) Stat(name string) (info Info, err error) {
 	err = d.at("stat", name, func(dir int, base string) error {

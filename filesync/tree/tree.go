@@ -194,6 +194,17 @@ func (d *Dir) Rename(from, to string, replace bool) error {
 	})
 }
 
+// Exchange swaps two names of one directory atomically. If the file system cannot, the error wraps
+// errors.ErrUnsupported.
+func (d *Dir) Exchange(a, b string) error {
+	return d.at("exchange", b, func(dir int, base string) error {
+		if err := unix.Renameat2(dir, path.Base(a), dir, base, unix.RENAME_EXCHANGE); !errors.Is(err, unix.EINVAL) {
+			return err
+		}
+		return errors.ErrUnsupported
+	})
+}
+
 // syncAllFrom is the number of files from which one flush of the file system is cheaper.
 const syncAllFrom = 256
 
