@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 // eventRecorder records changes that the driver observes and that no action reports: a lost lock, a
@@ -19,6 +20,8 @@ type eventRecorder struct {
 	// What was recorded last:
 	lostEpoch     cluster.Epoch
 	followedEpoch cluster.Epoch
+	followedAt    wal.LSN
+	streamLost    bool // since then
 	verdict       cluster.Verdict
 	healWaits     bool
 	failingChecks map[string]bool
@@ -57,16 +60,19 @@ func (e *eventRecorder) recordLostLock(ctx context.Context, o cluster.Observatio
 	})
 }
 
+// recordFollowing records a reconnect only once the standby has more WAL than at the last record.
+// With a full disk it reconnects all the time, which would push other events out of the history.
 func (e *eventRecorder) recordFollowing(o cluster.Observation) {
 	db, l := e.db.cached(), o.View.Leader
 	if !db.Streaming {
-		e.followedEpoch = 0
+		e.streamLost = true
 		return
 	}
-	if l.Epoch == e.followedEpoch || !e.db.streamsFromActive(o) {
+	resumed := e.streamLost && db.Position.LSN > e.followedAt
+	if l.Epoch == e.followedEpoch && !resumed || !e.db.streamsFromActive(o) {
 		return
 	}
-	e.followedEpoch = l.Epoch
+	e.followedEpoch, e.followedAt, e.streamLost = l.Epoch, db.Position.LSN, false
 	e.Journal.Write(cluster.EventFollowing, l.Epoch, fmt.Sprintf("%s streams from %s, at %s", e.Node, l.Node, db.Position), db.Position)
 }
 

@@ -91,6 +91,17 @@ func TestStandbyRecordsThatItStreams(t *testing.T) {
 	}
 }
 
+// A standby with a full disk reconnects all the time. That must not push out other events.
+func TestReconnectingWithoutProgressIsNotRecorded(t *testing.T) {
+	count := func(reconnects int) int {
+		again := slices.Repeat([]string{"unplug c", "wait 1s", "stall c", "wait 1s"}, reconnects)
+		return len(kinds(eventsOf(t, slices.Concat([]string{"wait 5s", "stall c"}, again)...), cluster.EventFollowing))
+	}
+	if once, often := count(1), count(5); often != once {
+		t.Errorf("%d events with five reconnects, and %d with one", often, once)
+	}
+}
+
 // A node records one event when it is cut off, and one when it is back.
 func TestPartitionIsRecorded(t *testing.T) {
 	events := kinds(eventsOf(t, "verdict c minority", "wait 5s", "verdict c majority", "wait 5s"), cluster.EventVerdict)

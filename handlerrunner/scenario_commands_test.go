@@ -255,7 +255,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"delay-publication":   func(w *world, _ *host, _ []string) error { w.reg.delayNextSync = true; return nil },
 	"deliver-publication": func(w *world, _ *host, _ []string) error { w.reg.late(); return nil },
 	"unplug":              func(_ *world, h *host, _ []string) error { h.pg.unplugged = true; return nil },
-	"stall":               func(_ *world, h *host, _ []string) error { h.pg.stalled = true; return nil },
+	"stall":               func(_ *world, h *host, _ []string) error { h.pg.stalled, h.pg.unplugged = true, false; return nil },
 	"pause": func(w *world, _ *host, _ []string) error {
 		w.reg.view.Info.Paused = &cluster.Pause{By: "scenario"}
 		return nil
