@@ -333,17 +333,23 @@ func (c lastConnected) update(now time.Time, db cluster.Database, members []stri
 type lastFlushed map[string]flush
 
 type flush struct {
-	lsn wal.LSN
-	at  time.Time
+	lsn    wal.LSN
+	at     time.Time
+	keptUp bool // at the last look
 }
 
 // stalledFor notes the standbys' positions. It returns how long each has been behind without any
 // progress, connected or not. A new connection has the position zero until it reports one.
 func (f lastFlushed) stalledFor(now time.Time, db cluster.Database) map[string]time.Duration {
 	for _, s := range db.Standbys {
-		if last, known := f[s.Name]; !known || s.Flushed != 0 && s.Flushed != last.lsn || s.Flushed >= db.Position.LSN {
-			f[s.Name] = flush{s.Flushed, now}
+		last, known := f[s.Name]
+		keepsUp := s.Flushed >= db.Position.LSN
+		unseen := last.keptUp && now.Sub(last.at) >= dropAfter // it may have fallen behind just now
+		if !known || unseen || keepsUp || s.Flushed != 0 && s.Flushed != last.lsn {
+			last.lsn, last.at = s.Flushed, now
 		}
+		last.keptUp = keepsUp
+		f[s.Name] = last
 	}
 	stalled := map[string]time.Duration{}
 	for name, last := range f {

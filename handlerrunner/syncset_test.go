@@ -88,6 +88,21 @@ func TestReconnectingIsNoProgress(t *testing.T) {
 	}
 }
 
+// The driver may not look for a long time, and then meet the first commit since its last look.
+func TestTimeWithoutALookIsNoStall(t *testing.T) {
+	f, began := lastFlushed{}, time.Now()
+	for _, c := range []struct {
+		after time.Duration
+		end   wal.LSN
+		want  time.Duration
+	}{{0, 100, 0}, {time.Minute, 200, 0}, {2 * time.Minute, 200, time.Minute}} {
+		db := cluster.Database{Position: wal.Position{Timeline: 1, LSN: c.end}, Standbys: []cluster.Downstream{{Name: "b", Flushed: 100}}}
+		if got := f.stalledFor(began.Add(c.after), db)["b"]; got != c.want {
+			t.Errorf("after %s: stalled for %s, want %s", c.after, got, c.want)
+		}
+	}
+}
+
 // An unreadable state file is not mistaken for that of a new node.
 func TestNewRefusesABrokenState(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
