@@ -2,6 +2,9 @@ package registry_test
 
 import (
 	"context"
+	"os"
+	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -35,4 +38,47 @@ func TestConsulVotesForAServerThatJoinedInItsAbsence(t *testing.T) {
 		_, err := survivor.Store.View(ctx)
 		return err
 	}))
+}
+
+// Both other voters are reverted to before a server joined, and elect one of themselves. That server
+// has the later term, so it causes an election. If it won, all three would mix both histories.
+func TestRevertedMajorityDoesNotElectALaterServer(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	first := registrytest.Start(t, "127.10.1.175")
+	raft := first.Client().Raft
+	check(t, raft.EnsureAutopilot(ctx))
+	second := registrytest.Join(t, "127.10.1.176", first.Config.Address)
+	check(t, raft.WaitVoter(ctx, second.Config.Name))
+	reverted, snapshots := []*registrytest.Server{first, second}, []string{t.TempDir(), t.TempDir()}
+	writeKey(ctx, t, "test/common", reverted...)
+	for i, s := range reverted {
+		s.Signal(syscall.SIGSTOP)
+		check(t, os.CopyFS(snapshots[i], os.DirFS(s.Config.DataDir)))
+		s.Signal(syscall.SIGCONT)
+	}
+
+	later := registrytest.Join(t, "127.10.1.177", first.Config.Address)
+	check(t, raft.WaitVoter(ctx, later.Config.Name))
+	for _, s := range slices.Repeat([]*registrytest.Server{second, later}, 3) { // each raises the term
+		check(t, wait.Retry(ctx, 100*time.Millisecond, func() error { return raft.Transfer(ctx, s.Config.Name) }))
+		writeKey(ctx, t, "test/later", first, second, later)
+	}
+	for _, s := range append(reverted, later) {
+		s.Kill()
+	}
+	for i, s := range reverted {
+		check(t, os.RemoveAll(s.Config.DataDir))
+		check(t, os.CopyFS(s.Config.DataDir, os.DirFS(snapshots[i])))
+		s.StartAlone()
+	}
+	writeKey(ctx, t, "test/after-revert", reverted...)
+
+	later.StartAlone()
+	check(t, raft.WaitVoter(ctx, later.Config.Name))
+	writeKey(ctx, t, "test/reunited", reverted...)
+	if keys := localKeys(t, first); slices.Contains(keys, "test/later") {
+		t.Errorf("a reverted server has keys of both histories: %v", keys)
+	}
 }
