@@ -6,7 +6,7 @@ import (
 	"github.com/hashicorp/consul/api"
 )
 
-// keyUnused is never written. For a missing key, Consul returns the index of its last change to any.
+// keyUnused is never written. For a missing key, Consul returns the last index of all keys.
 const keyUnused = prefix + "unused"
 
 // Indexes returns the Raft index of the last change to a key: on Consul's leader, and then on the
