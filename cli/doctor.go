@@ -72,8 +72,11 @@ func examine(c *urfave.Context) []finding {
 	if h.Record.Node.Name == "" {
 		err := membership.Preflight(c.Context, h)
 		findings = append(findings, outcome("this host can start or join a cluster", err)...)
-		if err == nil && h.Record.Node.Kind == cluster.Manager && errors.Is(membership.CheckUnlogged(c.Context, h), membership.ErrUnlogged) {
-			findings = append(findings, finding{Result: "advice", Text: "'cluster start' would refuse: " + membership.ErrUnlogged.Error() + "."})
+		if err != nil || h.Record.Node.Kind != cluster.Manager {
+			return findings
+		}
+		if err := membership.CheckUnlogged(c.Context, h); errors.Is(err, membership.ErrUnlogged) {
+			findings = append(findings, finding{Result: "advice", Text: "'cluster start' would refuse: " + err.Error() + "."})
 		}
 		return findings
 	}

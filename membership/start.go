@@ -74,7 +74,7 @@ var ErrUnlogged = errors.New("the database has UNLOGGED tables with rows, and a 
 	"Keep their rows with 'ALTER TABLE ... SET LOGGED', or add --discard-unlogged. " +
 	"Do not change the tables in the schema " + pgrepl.JobsSchema + "; their rows may be discarded")
 
-// CheckUnlogged returns ErrUnlogged if this host's database has such tables.
+// CheckUnlogged fails with ErrUnlogged if this host's database has such tables.
 func CheckUnlogged(ctx context.Context, h *node.Host) error {
 	pg, err := h.Postgres()
 	if err != nil {
@@ -83,6 +83,11 @@ func CheckUnlogged(ctx context.Context, h *node.Host) error {
 	defer pg.Close()
 	if n, err := pg.Setup.CountUnlogged(ctx, h.Config.JobsDatabase); err != nil || n == 0 {
 		return err
+	}
+	unit := h.Config.Postgres.Unit
+	if state, _ := h.Units().State(ctx, unit); state.Active == cluster.No {
+		return fmt.Errorf("PostgreSQL is stopped, so the tables of the job queue count too; "+
+			"first run 'sudo systemctl start %s', and repeat the command: %w", unit, ErrUnlogged)
 	}
 	return ErrUnlogged
 }
