@@ -57,7 +57,7 @@ check test e2e e2e-admin e2e-long e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-
 # Continuous integration has no time for these tests of test/e2e, packaging and services. "make e2e-admin" runs them.
 export ADMIN_TESTS := TestCertificates|TestNewCA|TestSecrets|TestInterrupts|TestTeardown|TestFailedJoin|TestFailedJoinAfterRemoval|TestVoterMissesAReplacement|TestSnapshots|TestPackages|TestDocker
 # Nor for these of test/e2e and filesync. "make e2e-long" runs them.
-export LONG_TESTS := TestScenarios|TestASparseFileOf10GB
+export LONG_TESTS := TestScenarios|TestASparseFileOf10GB|TestRandomFailovers
 
 test: PURPOSES := test
 test: build vet ## all tests but the mutants and those of the e2e targets, and 2,000 seeds, half of 3 nodes and half of 5; PACKAGES=./node/... selects packages
@@ -78,7 +78,7 @@ e2e-admin: build ## an administrator's rare tasks: new keys, interrupted joins, 
 	@packaging/setup test admin
 	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./packaging ./services -run '^($(ADMIN_TESTS))$$'
 
-e2e-long: build ## the acceptance scenarios on a dev cluster, and a sparse file of 10 GB (as root)
+e2e-long: build ## the acceptance scenarios on a dev cluster, random failovers of file-sync, and a sparse file of 10 GB (as root)
 	@packaging/setup test
 	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./filesync -run '^($(LONG_TESTS))$$'
 
