@@ -2,7 +2,8 @@ package filesync
 
 import (
 	"cmp"
-	"errors"
+
+	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
 // displace replaces or removes the regular file that checkCurrent has seen. The application may have
@@ -17,10 +18,10 @@ func (j *job) displace() error {
 		move = func() error { return j.root.Rename(name, aside, false) }
 		undo = func() error { return j.root.Rename(aside, name, false) }
 	}
-	if err := move(); errors.Is(err, errors.ErrUnsupported) {
-		return j.replace()
-	} else if err != nil {
+	if err := move(); tree.IsMissing(err) {
 		return err
+	} else if err != nil { // the file system cannot exchange names, or has no room for a longer one
+		return j.replace()
 	}
 	j.temp = aside
 	defer j.removeTemp() // at once, because the next step may remove its directory

@@ -5,17 +5,19 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strconv"
 	"testing"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
 // The successor merges a late change of the former active node. Its application saves the same file
 // after the last check of that step.
 func TestAMergeKeepsAFileThatIsSavedInTheLastMoment(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Log("not root: nothing can hold up file-sync at that moment")
+	if !isRoot(t) {
 		return
 	}
 	late := map[string]func(string) error{
@@ -53,6 +55,35 @@ func TestAMergeKeepsAFileThatIsSavedInTheLastMoment(t *testing.T) {
 			})
 		}
 	}
+}
+
+// A temporary name needs room in its directory. A removal must not, because it makes room.
+func TestAMergeRemovesAFileFromAFullDisk(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	mountExt4(t, b.path("../image"), b.path("."))
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.write("dir/doc", "1")
+	a.sendTo(b)
+	b.stop()
+	must(t, os.Remove(a.path("dir/doc")))
+	eventually(t, "a has removed the file", func() bool { return a.engine.folders[0].entry("dir/doc").State == replica.Deleted })
+
+	fill := func(prefix string, size int) {
+		for i := 0; os.WriteFile(b.path(prefix+strconv.Itoa(i)+".ignored"), make([]byte, size), 0o644) == nil; i++ {
+		}
+	}
+	fill("large", 1<<20)
+	fill("small", 1)
+	fill("dir/", 0)
+	st.activate("b", 2)
+	b.run()
+	has(t, "dir/doc", "-", b)
 }
 
 // holdOpens holds up whoever opens a file. duringOpen lets them continue, until one comes when ready

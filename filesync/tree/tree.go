@@ -194,14 +194,10 @@ func (d *Dir) Rename(from, to string, replace bool) error {
 	})
 }
 
-// Exchange swaps two names of one directory atomically. If the file system cannot, the error wraps
-// errors.ErrUnsupported.
+// Exchange swaps two names of one directory atomically. Some file systems cannot do that.
 func (d *Dir) Exchange(a, b string) error {
 	return d.at("exchange", b, func(dir int, base string) error {
-		if err := unix.Renameat2(dir, path.Base(a), dir, base, unix.RENAME_EXCHANGE); !errors.Is(err, unix.EINVAL) {
-			return err
-		}
-		return errors.ErrUnsupported
+		return unix.Renameat2(dir, path.Base(a), dir, base, unix.RENAME_EXCHANGE)
 	})
 }
 
