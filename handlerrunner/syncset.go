@@ -354,6 +354,9 @@ func (f lastFlushed) stalledFor(now time.Time, db cluster.Database) map[string]t
 	stalled := map[string]time.Duration{}
 	for name, last := range f {
 		stalled[name] = now.Sub(last.at)
+		if !slices.ContainsFunc(db.Standbys, func(s cluster.Downstream) bool { return s.Name == name }) {
+			f[name] = flush{lsn: last.lsn, at: last.at}
+		}
 	}
 	return stalled
 }

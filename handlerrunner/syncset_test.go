@@ -103,6 +103,17 @@ func TestTimeWithoutALookIsNoStall(t *testing.T) {
 	}
 }
 
+// A standby with a full disk may be between two connections at every look, for a long time.
+func TestTimeWithoutAConnectionIsAStall(t *testing.T) {
+	f, began := lastFlushed{}, time.Now()
+	b := []cluster.Downstream{{Name: "b", Flushed: 100}}
+	f.stalledFor(began, cluster.Database{Position: wal.Position{LSN: 100}, Standbys: b})
+	f.stalledFor(began.Add(time.Second), cluster.Database{Position: wal.Position{LSN: 200}})
+	if got := f.stalledFor(began.Add(time.Minute), cluster.Database{Position: wal.Position{LSN: 200}, Standbys: b})["b"]; got != time.Minute {
+		t.Errorf("stalled for %s, want a minute", got)
+	}
+}
+
 // An unreadable state file is not mistaken for that of a new node.
 func TestNewRefusesABrokenState(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
