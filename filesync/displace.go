@@ -6,9 +6,9 @@ import (
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
-// displace replaces or removes the regular file that checkCurrent has seen. The application may have
-// saved the file since, and no version has that content. So the file first gets a temporary name,
-// and returns if it has changed.
+// displace replaces or removes the regular file that checkCurrent has seen. The application may
+// have saved the file since, and no version has that content. So the file first gets a temporary
+// name, and returns if it has changed.
 func (j *job) displace() error {
 	name, aside := j.New.Name, j.temp
 	move := func() error { return j.root.Exchange(aside, name) }

@@ -86,8 +86,8 @@ func TestAMergeRemovesAFileFromAFullDisk(t *testing.T) {
 	has(t, "dir/doc", "-", b)
 }
 
-// holdOpens holds up whoever opens a file. duringOpen lets them continue, until one comes when ready
-// holds. It calls do before that one continues.
+// holdOpens holds up whoever opens a file. duringOpen lets them continue, until one comes when
+// ready holds. It calls do before that one continues.
 func holdOpens(t *testing.T, file string) (duringOpen func(ready func() bool, do func() error)) {
 	fd, err := unix.FanotifyInit(unix.FAN_CLASS_CONTENT|unix.FAN_CLOEXEC|unix.FAN_NONBLOCK, unix.O_RDONLY|unix.O_CLOEXEC)
 	must(t, err)

@@ -40,8 +40,8 @@ func TestConsulVotesForAServerThatJoinedInItsAbsence(t *testing.T) {
 	}))
 }
 
-// Both other voters are reverted to before a server joined, and elect one of themselves. That server
-// has the later term, so it causes an election. If it won, all three would mix both histories.
+// Both other voters are reverted to before a server joined, and elect one of themselves. That
+// server has the later term, so it causes an election. If it won, Consul would mix both histories.
 func TestRevertedMajorityDoesNotElectALaterServer(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
