@@ -41,10 +41,13 @@ func TestARefusalCannotMakeTheReportLong(t *testing.T) {
 	n.dispatcher.Store(d)
 	id, err := d.queue.Enqueue(t.Context(), jobs.Request{Name: "import"})
 	must(t, err)
-	job := queue.Delivery{ID: id, Name: "import", Canceled: func() bool { return false }}
-	if d.start(t.Context(), job, n.host.Config.Jobs[0], queue.Record{}) == nil {
-		t.Fatal("the attempt has started")
+	// Not through start: on a busy machine, such a long answer can miss its time limit.
+	_, err = n.local.Attempt(t.Context(), jobs.Order{Name: "import", Start: &jobs.Start{ID: id, Number: 1}})
+	if !api.IsUndelivered(err) {
+		t.Fatalf("got %.200v, want a refusal", err)
 	}
+	f := follower{dispatcher: d, job: queue.Delivery{ID: id, Name: "import"}}
+	_ = f.noteNotStarted(err) // returns err
 	r := n.report(t.Context())
 	text, err := json.Marshal(cluster.Report{Vitals: cluster.Vitals{Jobs: r}})
 	must(t, err)
