@@ -355,7 +355,7 @@ func (f lastFlushed) stalledFor(now time.Time, db cluster.Database) map[string]t
 	for name, last := range f {
 		stalled[name] = now.Sub(last.at)
 		if !slices.ContainsFunc(db.Standbys, func(s cluster.Downstream) bool { return s.Name == name }) {
-			f[name] = flush{lsn: last.lsn, at: last.at}
+			f[name] = flush{lsn: last.lsn, at: last.at} // it is away, so it has not kept up
 		}
 	}
 	return stalled
