@@ -122,10 +122,7 @@ func (h *testCluster) blackout(rig.Status) {
 	for _, name := range docs.Members {
 		must(h.t, h.ByName[name].PowerCut(h.t.Context()))
 	}
-	for _, name := range docs.Members {
-		must(h.t, h.Boot(h.t.Context(), name))
-	}
-	h.checkUnits(h.healthy())
+	h.bootAll()
 }
 
 // waitFailover waits until another node is active.

@@ -51,10 +51,11 @@ func testGuides(t *testing.T) {
 	h.checkSuperuserConfined("beta")
 	h.checkMonitor()
 
+	h.allGoDown() // which leaves the processors to TestRedmine
 	busy.Lock()
 	defer busy.Unlock()
+	h.bootAll()
 	h.injectFaults()
-	h.allGoDown()
 	if h.healthy().Active != "alpha" { // the guides assume this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
 	}
@@ -232,8 +233,13 @@ func (h *testCluster) allGoDown() {
 	for _, err := range []error{h.ByName[s[0]].PowerOff(ctx), h.ByName[before.Active].PowerCut(ctx), h.ByName[s[1]].PowerOff(ctx)} {
 		must(h.t, err)
 	}
+}
+
+// bootAll boots the members, and waits until the cluster has recovered.
+func (h *testCluster) bootAll() {
+	h.t.Helper()
 	for _, name := range docs.Members {
-		must(h.t, h.Boot(ctx, name))
+		must(h.t, h.Boot(h.t.Context(), name))
 	}
 	h.checkUnits(h.healthy())
 }
