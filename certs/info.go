@@ -60,3 +60,25 @@ func (d Dir) Info() (t Trusted, err error) {
 func infoOf(c *x509.Certificate) Info {
 	return Info{c.Subject.CommonName, c.NotBefore, c.NotAfter, hexSum(c.Raw)}
 }
+
+// DamagedFile returns the first of CAFile, CertFile and KeyFile that a daemon could not load, or "".
+func (d Dir) DamagedFile() string {
+	if _, err := d.cas(); err != nil {
+		return d.CAFile()
+	}
+	text, _ := d.Cert()
+	if _, err := parseCert(text); err != nil {
+		return d.CertFile()
+	}
+	if _, err := d.Pair(); err != nil {
+		return d.KeyFile()
+	}
+	return ""
+}
+
+// HasCAKey reports whether CAKeyFile holds the key of a trusted CA.
+func (d Dir) HasCAKey() bool {
+	cas, _ := d.cas()
+	key, err := d.key(d.CAKeyFile(), false)
+	return err == nil && caForKey(cas, key) != nil
+}

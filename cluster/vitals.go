@@ -22,6 +22,8 @@ type Vitals struct {
 
 	// UnreadableKey names a file in cluster-ssl without which a daemon could not start again.
 	UnreadableKey string `json:"unreadable_key,omitempty"`
+	// NoCAKey is true on a manager whose ca.key is missing, damaged, or that of another CA.
+	NoCAKey bool `json:"no_ca_key,omitempty"`
 	// RenewalStuck is true if Consul or PostgreSQL has failed for long to take a new certificate.
 	RenewalStuck bool `json:"renewal_stuck,omitempty"`
 

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -22,10 +23,18 @@ func (v *vitals) unreadableKey() string {
 			return filepath.Base(file)
 		}
 	}
+	if file := d.DamagedFile(); file != "" {
+		return filepath.Base(file)
+	}
 	if _, err := v.host.Secret(registry.HolderHandlerRunner); err != nil {
 		return "handler-runner.token"
 	}
 	return ""
+}
+
+// lacksCAKey reports whether this is a manager that could not renew its certificate.
+func (v *vitals) lacksCAKey() bool {
+	return v.host.Record.Node.Kind == cluster.Manager && !v.host.Certs.HasCAKey()
 }
 
 // isRenewalStuck reports whether Consul or PostgreSQL keeps the former certificate. That one

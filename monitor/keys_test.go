@@ -3,10 +3,12 @@ package monitor
 import (
 	"errors"
 	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 )
@@ -30,6 +32,27 @@ func TestAKeyThatConsulCannotReadIsReported(t *testing.T) {
 	_, err = h.MakeSecrets()
 	expect("", err)
 	expect("node.key", os.Chmod(d.KeyFile(), 0o600))
+	expect("", os.Chmod(d.KeyFile(), 0o640))
+	for _, file := range []string{d.KeyFile(), d.CertFile(), d.CAFile()} {
+		expect(filepath.Base(file), os.Truncate(file, 100))
+	}
+}
+
+func TestAManagerThatCannotSignIsReported(t *testing.T) {
+	h := &node.Host{Certs: certs.Dir(t.TempDir())}
+	v, other := vitals{host: h}, certs.Dir(t.TempDir())
+	expect := func(want bool, err error) {
+		t.Helper()
+		if got := v.lacksCAKey(); err != nil || got != want {
+			t.Fatalf("got %v, want %v: %v", got, want, err)
+		}
+	}
+	h.Record.Node.Kind = cluster.Manager
+	expect(false, errors.Join(h.Certs.NewCA("test"), other.NewCA("test")))
+	expect(true, os.Rename(other.CAKeyFile(), h.Certs.CAKeyFile()))
+	expect(true, os.Remove(h.Certs.CAKeyFile()))
+	h.Record.Node.Kind = cluster.Witness
+	expect(false, nil)
 }
 
 func TestAStuckRenewalIsReported(t *testing.T) {

@@ -48,7 +48,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
 		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
-	v.last.UnreadableKey, v.last.RenewalStuck = v.unreadableKey(), v.isRenewalStuck()
+	v.last.UnreadableKey, v.last.NoCAKey, v.last.RenewalStuck = v.unreadableKey(), v.lacksCAKey(), v.isRenewalStuck()
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}

@@ -167,6 +167,7 @@ var alarmCases = []struct {
 		b.Report.Programs = map[string]string{"worker": "98ea", "bot": "missing"}
 	}},
 	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.UnreadableKey = "node.key" }},
+	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.NoCAKey = true }},
 	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.RenewalStuck = true }},
 	{"warning maintenance", func(s *Snapshot, a, b *Node) {
 		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}

@@ -68,6 +68,10 @@ func (j *judge) host(n Node) {
 		j.add(Certificate, n.Name, Warning, `See "Repair the permissions of the keys" in docs/guides/certificates.md.`,
 			"Consul or handler-runner cannot read cluster-ssl/%s on %s, and could not start again", v.UnreadableKey, n.Name).addCauses("unreadable")
 	}
+	if v.NoCAKey {
+		j.add(Certificate, n.Name, Warning, `See "Replace a lost ca.key" in docs/guides/certificates.md.`,
+			"%s has no usable cluster-ssl/ca.key, so it can neither renew certificates nor admit nodes", n.Name).addCauses("ca.key")
+	}
 	if v.RenewalStuck {
 		j.add(Certificate, n.Name, Warning, "'journalctl -u understudy-handler-runner' there says why. It tries again every 10 s.",
 			"Consul or PostgreSQL on %s has not taken the renewed certificate, and the former one will expire", n.Name).addCauses("renewal")
