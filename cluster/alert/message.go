@@ -80,6 +80,21 @@ func (m Message) IsEmpty() bool { return m.Summary == "" }
 // IsTest reports whether "alerts test" has sent the message.
 func (m Message) IsTest() bool { return len(m.Events) > 0 && m.Events[0].Name == Test }
 
+// Brief returns the message without its texts, for a server that refuses its size or its content.
+func (m Message) Brief() Message {
+	m.Summary = "run 'understudy cluster events' and 'cluster check'; the full alert was refused"
+	m.Alarms, m.Events = []health.Alarm{}, slices.Clone(m.Events)
+	for i := range m.Events {
+		n := &m.Events[i]
+		n.Text, n.Explain = n.Name, nil
+		if a := n.Alarm; a != nil {
+			n.Text = strings.TrimSpace(fmt.Sprint(n.Name, " ", a.Kind, " ", a.Node))
+			n.Alarm = &health.Alarm{Kind: a.Kind, Node: a.Node, Severity: a.Severity}
+		}
+	}
+	return m
+}
+
 // Subject returns the message in one line.
 func (m Message) Subject() string {
 	return fmt.Sprintf("[understudy] %s: %s", strings.ToUpper(string(m.Severity)), m.Summary)

@@ -33,20 +33,29 @@ func All(conf config.Alerts, log *slog.Logger) (all []Channel) {
 		all = append(all, Channel{"hook " + path, hook{path, conf.HookTimeout, log}.send})
 	}
 	if conf.Mail != nil {
-		all = append(all, Channel{"mail", withShortErrors(mailer(*conf.Mail).send)})
+		all = append(all, Channel{"mail", remote(mailer(*conf.Mail).send)})
 	}
 	for i, w := range conf.Webhooks {
 		u, _ := url.Parse(w.URL) // config has checked it
-		all = append(all, Channel{fmt.Sprintf("webhook %d (%s)", i+1, u.Host), withShortErrors(webhook(w).send)})
+		all = append(all, Channel{fmt.Sprintf("webhook %d (%s)", i+1, u.Host), remote(webhook(w).send)})
 	}
 	return all
 }
 
-// withShortErrors cleans and cuts the errors of send. They can quote whoever answers at the
-// server's address, and become part of the node's report, which others read only up to 1 MiB.
-func withShortErrors(send func(context.Context, alert.Message) error) func(context.Context, alert.Message) error {
+// errRefused means that the server works, but will never take this message.
+var errRefused = errors.New("the message is refused")
+
+// remote wraps the sending to a server. A refused message would hold back all later ones, so its
+// brief form takes its place.
+func remote(send func(context.Context, alert.Message) error) func(context.Context, alert.Message) error {
 	return func(ctx context.Context, m alert.Message) error {
-		if err := send(ctx, m); err != nil {
+		err := send(ctx, m)
+		if errors.Is(err, errRefused) && !m.IsTest() {
+			err = send(ctx, m.Brief())
+		}
+		if err != nil {
+			// It can quote whoever answers at the server's address, and becomes part of the node's
+			// report, which others read only up to 1 MiB.
 			return errors.New(logs.Cut(cluster.OneLine(err.Error()), 2*logs.Short))
 		}
 		return nil

@@ -3,6 +3,7 @@ package channel
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"strconv"
@@ -50,7 +51,11 @@ func (m mailer) sendTo(ctx context.Context, to string, message alert.Message) er
 	}
 	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()
-	return client.DialAndSendWithContext(ctx, letter)
+	err = client.DialAndSendWithContext(ctx, letter)
+	if e, ok := errors.AsType[*mail.SendError](err); ok && e.Reason == mail.ErrSMTPDataClose && e.ErrorCode()/100 == 5 {
+		return fmt.Errorf("%w: %w", errRefused, err)
+	}
+	return err
 }
 
 func (m mailer) client() (*mail.Client, error) {

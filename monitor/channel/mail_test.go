@@ -46,7 +46,9 @@ func (m *mailbox) Mail(string, *smtp.MailOptions) error {
 
 func (m *mailbox) Data(r io.Reader) error {
 	text, err := io.ReadAll(r)
-	m.got <- string(text)
+	if err == nil {
+		m.got <- string(text)
+	}
 	return err
 }
 

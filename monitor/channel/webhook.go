@@ -46,7 +46,10 @@ func (w webhook) send(ctx context.Context, m alert.Message) error {
 		return withoutURL(err)
 	}
 	defer response.Body.Close()
-	if response.StatusCode/100 != 2 {
+	switch code := response.StatusCode; {
+	case code == http.StatusBadRequest, code == http.StatusRequestEntityTooLarge, code == http.StatusUnprocessableEntity:
+		return fmt.Errorf("%w: the server answers %s", errRefused, response.Status)
+	case code/100 != 2:
 		return fmt.Errorf("the server answers %s", response.Status)
 	}
 	return nil
