@@ -38,6 +38,8 @@ const (
 	remindWarnings = 24 * time.Hour
 	// passOnAfter is how long after a heal a node leaves its own alarms to the cluster's ledger.
 	passOnAfter = time.Minute
+	// touchEvery is the longest time for which the cluster's ledger stays the same.
+	touchEvery = 5 * time.Minute
 )
 
 // Notice is one thing that has happened.
@@ -74,6 +76,9 @@ type Ledger struct {
 	Told   time.Time               `json:"told"`             // when the last incident began
 	Count  uint32                  `json:"count"`            // of IDs
 
+	// Touched causes writes in a quiet cluster. Only those show a Consul server that stores nothing.
+	Touched time.Time `json:"touched,omitzero"`
+
 	// TookOverIn is set in a node's own ledger. It is the epoch in which that node has announced that
 	// it took over as a minority. The cluster's ledger learns it from the node's vitals.
 	TookOverIn cluster.Epoch `json:"took_over_in,omitempty"`
@@ -98,6 +103,7 @@ type Input struct {
 
 // Advance brings the cluster's ledger up to date. in must not be stale.
 func (l *Ledger) Advance(in Input) {
+	l.Touched = in.At.Truncate(touchEvery)
 	l.close(in.At)
 	l.noteChanges(in)
 	for _, a := range in.Tracker.current {
