@@ -28,14 +28,14 @@ var ErrAway = errors.New("not every member is reachable")
 // step, so an interruption locks out no member. Rotate is safe to repeat: each run creates a new
 // key and removes all older ones.
 func (r GossipRotation) Rotate(ctx context.Context, view cluster.View, show Progress) error {
-	key := certs.GossipKey()
+	key, agents := certs.GossipKey(), len(view.Nodes)
 	err := runAll(ctx, []step{
 		{"check that all members are reachable", func(ctx context.Context) error { return r.checkReachable(ctx, view) }},
-		{"give every agent the new key", func(ctx context.Context) error { return r.Registry.Gossip.AddKey(ctx, key) }},
+		{"give every agent the new key", func(ctx context.Context) error { return r.Registry.Gossip.AddKey(ctx, key, agents) }},
 		// Save the key before using it: an agent that has lost its data starts with the saved key.
 		{"save the new key on every member", func(ctx context.Context) error { return r.keep(ctx, view, key) }},
 		{"switch to the new key", func(ctx context.Context) error { return r.Registry.Gossip.UseKey(ctx, key) }},
-		{"remove the old key", func(ctx context.Context) error { return r.Registry.Gossip.KeepKey(ctx, key) }},
+		{"remove the old key", func(ctx context.Context) error { return r.Registry.Gossip.KeepKey(ctx, key, agents) }},
 	}, show)
 	if err == nil {
 		err = r.onlyMembers(ctx, view) // an agent may have joined meanwhile

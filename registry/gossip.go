@@ -2,6 +2,7 @@ package registry
 
 import (
 	"context"
+	"fmt"
 	"net/url"
 	"slices"
 
@@ -52,18 +53,35 @@ func (c *conn) members(ctx context.Context) (members []api.AgentMember, err erro
 	return members, nil
 }
 
-// AddKey installs another gossip key on every agent. The error names the agents that failed.
-// A partly installed key cannot be used, but does no harm.
-func (c *Gossip) AddKey(ctx context.Context, key string) error {
+// AddKey installs another gossip key on every agent. It fails unless that many agents have the key
+// afterwards, because Consul skips those that gossip considers failed. A partly installed key must
+// not be used, but does no harm.
+func (c *Gossip) AddKey(ctx context.Context, key string, agents int) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	if err := c.api.Operator().KeyringInstall(key, writing(ctx)); err != nil {
 		return failed("install the new gossip key on every Consul agent", err)
 	}
-	return nil
+	ring, err := c.keyring(ctx)
+	if err == nil && ring.Keys[key] < agents {
+		return fmt.Errorf("only %d of %d Consul agents have the new gossip key", ring.Keys[key], agents)
+	}
+	return err
 }
 
-// UseKey makes every agent encrypt with key, which must be installed on all of them.
+// keyring counts the keys of the agents that are alive. Without a WAN, Consul has one keyring.
+func (c *Gossip) keyring(ctx context.Context) (api.KeyringResponse, error) {
+	rings, err := c.api.Operator().KeyringList(reading(ctx))
+	if err != nil {
+		return api.KeyringResponse{}, failed("list the gossip keys", err)
+	}
+	if len(rings) != 1 {
+		return api.KeyringResponse{}, fmt.Errorf("list the gossip keys: Consul has %d keyrings, not one", len(rings))
+	}
+	return *rings[0], nil
+}
+
+// UseKey makes every agent that is alive encrypt with key, which must be installed on all agents.
 func (c *Gossip) UseKey(ctx context.Context, key string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
@@ -73,22 +91,24 @@ func (c *Gossip) UseKey(ctx context.Context, key string) error {
 	return nil
 }
 
-// KeepKey removes all gossip keys except key, the one in use, from every agent.
-func (c *Gossip) KeepKey(ctx context.Context, key string) error {
+// KeepKey removes all gossip keys except key from every agent. It fails unless that many agents
+// encrypt with key. One that has missed the switch could never return to gossip.
+func (c *Gossip) KeepKey(ctx context.Context, key string, agents int) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	rings, err := c.api.Operator().KeyringList(reading(ctx))
+	ring, err := c.keyring(ctx)
 	if err != nil {
-		return failed("list the gossip keys", err)
+		return err
 	}
-	for _, ring := range rings {
-		for old := range ring.Keys {
-			if old == key {
-				continue
-			}
-			if err := c.api.Operator().KeyringRemove(old, writing(ctx)); err != nil {
-				return failed("remove an old gossip key from every Consul agent", err)
-			}
+	if ring.PrimaryKeys[key] < agents {
+		return fmt.Errorf("only %d of %d Consul agents use the new gossip key", ring.PrimaryKeys[key], agents)
+	}
+	for old := range ring.Keys {
+		if old == key {
+			continue
+		}
+		if err := c.api.Operator().KeyringRemove(old, writing(ctx)); err != nil {
+			return failed("remove an old gossip key from every Consul agent", err)
 		}
 	}
 	return nil

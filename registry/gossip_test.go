@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -38,12 +39,12 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 
 	// Interrupt one rotation halfway, then complete one with another key.
 	half, key := certs.GossipKey(), certs.GossipKey()
-	check(t, c.Gossip.AddKey(ctx, half))
-	check(t, c.Gossip.AddKey(ctx, key))
-	check(t, c.Gossip.AddKey(ctx, key))
+	check(t, c.Gossip.AddKey(ctx, half, 3))
+	check(t, c.Gossip.AddKey(ctx, key, 3))
+	check(t, c.Gossip.AddKey(ctx, key, 3))
 	check(t, c.Gossip.UseKey(ctx, key))
 	for range 2 {
-		check(t, c.Gossip.KeepKey(ctx, key))
+		check(t, c.Gossip.KeepKey(ctx, key, 3))
 	}
 	rings, err := rawClient(t, a).Operator().KeyringList(nil)
 	check(t, err)
@@ -73,4 +74,43 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 	if err := c.Gossip.UseKey(ctx, certs.GossipKey()); err == nil {
 		t.Error("UseGossipKey accepted a key that no member has")
 	}
+}
+
+// Consul changes only the keys of the agents that are alive, and reports success. An agent that
+// fails during a rotation must be able to return.
+func TestGossipKeyStaysForAFailedAgent(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 3*deadline)
+	defer cancel()
+	tokens, former, key := secrets(), certs.GossipKey(), certs.GossipKey()
+	a := registrytest.StartWith(t, registry.AgentConfig{Name: "a", Address: "127.10.1.76", DataDir: t.TempDir(),
+		Tokens: tokens, GossipKey: former, Bootstrap: true})
+	b := registrytest.StartWith(t, registry.AgentConfig{Name: "b", Address: "127.10.1.77", DataDir: t.TempDir(),
+		Tokens: tokens, GossipKey: former, Kind: cluster.Runner, Join: []string{a.Config.Address}})
+	c := a.Client()
+	alive := func(want int) func() bool {
+		return func() bool {
+			got, err := c.Gossip.Alive(ctx)
+			return err == nil && len(got) == want
+		}
+	}
+	waitFor(t, "both are alive", alive(2))
+	check(t, c.Gossip.AddKey(ctx, key, 2))
+
+	b.Kill()
+	waitFor(t, "b counts as failed", alive(1))
+	if err := c.Gossip.AddKey(ctx, certs.GossipKey(), 2); err == nil {
+		t.Error("AddKey succeeded without b")
+	}
+	check(t, c.Gossip.UseKey(ctx, key))
+	if err := c.Gossip.KeepKey(ctx, key, 2); err == nil {
+		t.Fatal("KeepKey has removed the key that b uses")
+	}
+
+	b.Restart()
+	waitFor(t, "b is back", alive(2))
+	if err := c.Gossip.KeepKey(ctx, key, 2); err == nil {
+		t.Fatal("KeepKey succeeded before b has switched")
+	}
+	check(t, c.Gossip.UseKey(ctx, key))
+	check(t, c.Gossip.KeepKey(ctx, key, 2))
 }
