@@ -82,6 +82,7 @@ func TestPolkitRule(t *testing.T) {
 		`(?s)"understudy-monitor.service": \[\s*"stop",\s*"reset-failed"\s*\]`,
 		`if \(/transient/.test\(action.lookup\("polkit.message"\)\)\)\s*return polkit.Result.NO;`,
 		`if \(action.id !== "org.freedesktop.systemd1.manage-units"\)\s*return polkit.Result.NO;`,
+		`if \(subject.user === "understudy-consul" \|\| subject.user === "understudy-address"\)\s*return polkit.Result.NO;`,
 	} {
 		if !regexp.MustCompile(want).MatchString(rule) {
 			t.Errorf("%s is missing:\n%s", want, rule)

@@ -11,7 +11,7 @@ import (
 // a shutdown. Unit names must include their suffix, such as ".service".
 //
 // The user may stop and kill the units in stopOnly, and reload and restart those in configured, if
-// they run.
+// they run. The users of Consul and address-keeper may do nothing.
 func PolkitRule(units, stopOnly, configured []string) (string, error) {
 	may := map[string][]string{}
 	for _, u := range Daemons() {
@@ -38,6 +38,8 @@ func PolkitRule(units, stopOnly, configured []string) (string, error) {
 const rule = `// Written by "understudy install-permissions" whenever handler-runner starts; changes are lost.
 // The units are those of understudy.yaml.
 polkit.addRule(function(action, subject) {
+  if (subject.user === "understudy-consul" || subject.user === "understudy-address")
+    return polkit.Result.NO;
   if (subject.user !== "understudy" || action.id === "org.freedesktop.login1.inhibit-delay-shutdown")
     return polkit.Result.NOT_HANDLED;
   // By default any user may turn on lingering, which starts processes outside of the sandboxes.

@@ -200,6 +200,7 @@ func (h *testCluster) checkLeastPrivilege(host string) {
 		"another verb":                               {"sudo runuser -u understudy -- systemctl --no-ask-password reload notes-web.service 2>&1 || true", "Access denied"},
 		"a transient unit with a permitted name":     {"sudo runuser -u understudy -- systemd-run --no-ask-password --unit notes-web.service true 2>&1 || true", "Access denied"},
 		"a service manager of its own":               {"sudo runuser -u understudy -- sh -c 'pkcheck --action-id org.freedesktop.login1.set-self-linger --process $$; true' 2>&1", "Not authorized"},
+		"a service manager, by Consul":               {"sudo runuser -u understudy-consul -- sh -c 'pkcheck --action-id org.freedesktop.login1.set-self-linger --process $$; true' 2>&1", "Not authorized"},
 		"the unit files":                             {"sudo runuser -u understudy -- systemctl --no-ask-password enable notes-web.service 2>&1 || true", "Failed to enable unit"},
 		"the helper, as another user of the group":   {"sudo runuser -u understudy-consul -- curl --silent --show-error --unix-socket /run/understudy-sockets/postgres-helper http://x 2>&1 || true", "connect"},
 		"the CA's key, as another user of the group": {"sudo runuser -u understudy-consul -- cat /etc/understudy/cluster-ssl/ca.key 2>&1 || true", "Permission denied"},
