@@ -217,16 +217,15 @@ func forget(ctx context.Context, h *node.Host) error {
 			return fmt.Errorf("forget the former cluster: %w", err)
 		}
 	}
-	sync := h.Layout.FileSync() // the file versions stay
 	for _, old := range []string{
 		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.Operator(), h.Layout.Handler(), h.Layout.Known(),
-		filepath.Join(sync, "index"), filepath.Join(sync, "folders"), h.Layout.ConfigRevisions(),
+		h.Layout.ConfigRevisions(),
 	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("forget the former cluster: %w", err)
 		}
 	}
-	if err := h.DeleteKeys(); err != nil {
+	if err := errors.Join(deleteIndex(h), h.DeleteKeys()); err != nil {
 		return err
 	}
 	h.Record = node.Record{}

@@ -304,12 +304,12 @@ func abandonDatabase(h *node.Host, setup *pgrepl.Setup) error {
 // sweep deletes understudy's files, except the record of this teardown and the data in keptDirs.
 func sweep(h *node.Host) error {
 	l := h.Layout
-	if err := h.DeleteKeys(); err != nil {
+	if err := errors.Join(h.DeleteKeys(), deleteIndex(h)); err != nil {
 		return err
 	}
 	for _, old := range []string{
 		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(),
-		filepath.Join(l.FileSync(), "index"), filepath.Join(l.FileSync(), "folders"), l.ConfigRevisions(), l.ConfigHelper(),
+		l.ConfigRevisions(), l.ConfigHelper(),
 		l.Jobs(), l.JobRunnerSocket(), l.Vitals(), l.MonitorSocket(), l.BootWaitOver(), l.BootID(),
 		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), // the helper's socket is systemd's
 		l.Lease(), deadman.Switch(l.Lease()).Spare(), l.Fence(),
@@ -331,6 +331,25 @@ func sweep(h *node.Host) error {
 		removeEmpty(dir)
 	}
 	return remove(l.Operator()) // last: on a host without a record, it shows that work is left
+}
+
+// deleteIndex deletes file-sync's state, except the versions. The user understudy can replace that
+// folder with a link. Like file-sync, deleteIndex does not follow it.
+func deleteIndex(h *node.Host) error {
+	path := h.Layout.FileSync()
+	dir, err := os.OpenFile(path, os.O_RDONLY|syscall.O_DIRECTORY|syscall.O_NOFOLLOW, 0)
+	if tree.IsMissing(err) {
+		return nil
+	}
+	if err == nil {
+		defer dir.Close()
+		opened := fmt.Sprint("/proc/self/fd/", dir.Fd())
+		err = errors.Join(os.RemoveAll(opened+"/index"), os.RemoveAll(opened+"/folders"))
+	}
+	if err != nil {
+		return fmt.Errorf("delete the index in %s: %w", path, err)
+	}
+	return nil
 }
 
 // keptDirs returns the directories that may hold the only copy of some data.

@@ -34,6 +34,28 @@ func TestTeardownKeepsEmptyFoldersBehindLinks(t *testing.T) {
 	}
 }
 
+func TestTeardownDeletesNoIndexBehindALink(t *testing.T) {
+	for _, isLink := range []bool{false, true} {
+		h := lostHost(t)
+		dir := h.Layout.FileSync()
+		if isLink {
+			must(t, os.MkdirAll(h.Layout.State, 0o755))
+			dir = t.TempDir()
+			must(t, os.Symlink(dir, h.Layout.FileSync()))
+		}
+		files := []string{filepath.Join(dir, "index/data"), filepath.Join(dir, "folders/data")}
+		for _, file := range files {
+			touch(t, file)
+		}
+		must(t, sweep(h))
+		for _, file := range files {
+			if _, err := os.Stat(file); (err == nil) != isLink {
+				t.Errorf("%s, behind a link: %t: got %v", file, isLink, err)
+			}
+		}
+	}
+}
+
 func TestTeardownDeletesItsEmptyFolders(t *testing.T) {
 	h := lostHost(t)
 	l := h.Layout
