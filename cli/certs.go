@@ -229,7 +229,7 @@ func (m *member) replaceCA(ctx context.Context, c *urfave.Context, fresh bool) e
 		return err
 	}
 	say("The cluster has a new CA. Existing join tokens are no longer valid.")
-	say("Consul keeps its open connections. If the old CA was stolen, restart understudy-consul on each manager in turn.")
+	say("Consul keeps its open connections. If the old CA was stolen, restart understudy-consul on each manager and witness in turn.")
 	return nil
 }
 
