@@ -367,15 +367,38 @@ func kept(h *node.Host) (left []string) {
 	return left
 }
 
-// removeEmpty deletes the empty directories in a tree, including its root. Other users can write
-// there, so it follows no link at dir or below.
+// removeEmpty deletes the directories in dir that have no file at any depth, and then dir if it is
+// empty. The others stay whole: a copy of the data directory needs its empty directories. Other
+// users can write there, so it follows no link at dir or below.
 func removeEmpty(dir string) {
 	parent, err := tree.Open(filepath.Dir(dir))
 	if err != nil {
 		return
 	}
 	defer parent.Close()
-	removeEmptyIn(parent, filepath.Base(dir))
+	top, err := parent.Sub(filepath.Base(dir))
+	if err != nil {
+		return
+	}
+	defer top.Close()
+	names, _ := top.List(".")
+	for _, name := range names {
+		if !hasFile(top, name) {
+			removeEmptyIn(top, name)
+		}
+	}
+	_ = syscall.Rmdir(dir) // fails unless it is an empty directory
+}
+
+// hasFile reports whether name, or anything below it, is not a readable directory.
+func hasFile(parent *tree.Dir, name string) bool {
+	dir, err := parent.Sub(name)
+	if err != nil {
+		return true
+	}
+	defer dir.Close()
+	names, err := dir.List(".")
+	return err != nil || slices.ContainsFunc(names, func(child string) bool { return hasFile(dir, child) })
 }
 
 func removeEmptyIn(parent *tree.Dir, name string) {

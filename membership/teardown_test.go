@@ -56,6 +56,23 @@ func TestTeardownDeletesNoIndexBehindALink(t *testing.T) {
 	}
 }
 
+// PostgreSQL does not start on a copy of the data directory that lacks its empty folders.
+func TestTeardownKeepsTheEmptyFoldersOfACopy(t *testing.T) {
+	h := lostHost(t)
+	l := h.Layout
+	copies := []string{filepath.Join(l.Divergence(), "export/data"), filepath.Join(l.ConfigVersions(), "etc/app/time/app")}
+	for _, dir := range copies {
+		touch(t, filepath.Join(dir, "file"))
+		must(t, os.Mkdir(filepath.Join(dir, "empty"), 0o700))
+	}
+	must(t, sweep(h))
+	for _, dir := range copies {
+		if _, err := os.Stat(filepath.Join(dir, "empty")); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
 func TestTeardownDeletesItsEmptyFolders(t *testing.T) {
 	h := lostHost(t)
 	l := h.Layout
