@@ -262,6 +262,26 @@ echo "$*" >>calls
 	eventually(t, "the release interrupts it", lastCallIs("release"))
 }
 
+// A standby runs the command only once, so its report must show what the next failover would find.
+func TestCommandOnAStandby(t *testing.T) {
+	script := filepath.Join(t.TempDir(), "move")
+	must(t, os.WriteFile(script, []byte("#!/bin/sh\n"), 0o755))
+	command := &Command{Path: script, Address: netip.MustParseAddr("10.0.0.100")}
+	must(t, command.Release(t.Context()))
+	must(t, os.Chmod(script, 0o644))
+	if command.Release(t.Context()) == nil {
+		t.Error("a program that can no longer run is no problem")
+	}
+	must(t, os.Chmod(script, 0o755))
+	must(t, command.Release(t.Context()))
+
+	for want, mover := range map[cluster.Tri]Mover{cluster.Yes: command, cluster.No: &Link{}} {
+		if got := NewKeeper("10.0.0.100/24", mover, nil).Claim(cluster.AddressClaim{}).ByCommand; got != want {
+			t.Errorf("ByCommand is %s for a %T, want %s", got, mover, want)
+		}
+	}
+}
+
 // A late request of the former active node can move the address away at any time.
 func TestCommandTakesTheAddressAgain(t *testing.T) {
 	script := filepath.Join(t.TempDir(), "move")

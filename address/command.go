@@ -59,9 +59,13 @@ func (c *Command) Hold(ctx context.Context, current func() cluster.AddressClaim)
 	return true, nil
 }
 
-// Release runs the command with "release", once after each claim and after a start.
+// Release runs the command with "release", once after each claim and after a start. Later calls
+// only check that the program is still there, because the next failover needs it.
 func (c *Command) Release(ctx context.Context) error {
 	if c.released {
+		if _, err := exec.LookPath(c.Path); err != nil {
+			return fmt.Errorf("address_command cannot run: %w", err)
+		}
 		return nil
 	}
 	err := c.run(ctx, "release")

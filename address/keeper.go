@@ -47,7 +47,9 @@ type Keeper struct {
 
 // NewKeeper returns a Keeper for Run and Serve.
 func NewKeeper(address string, m Mover, log *slog.Logger) *Keeper {
-	return &Keeper{mover: m, log: log, wake: make(chan struct{}, 1), interrupt: func() {}, report: cluster.AddressReport{Address: address}}
+	_, byCommand := m.(*Command)
+	report := cluster.AddressReport{Address: address, ByCommand: cluster.TriOf(byCommand)}
+	return &Keeper{mover: m, log: log, wake: make(chan struct{}, 1), interrupt: func() {}, report: report}
 }
 
 // Run holds or releases the address until ctx ends. It does nothing before the first claim or after

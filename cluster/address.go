@@ -50,6 +50,9 @@ type AddressReport struct {
 	Address string `json:"address"` // from its understudy.yaml; empty if that has none
 	Held    bool   `json:"held"`
 	Problem string `json:"problem,omitempty"`
+	// ByCommand says whether address-keeper runs with an address_command. It is Unknown if that daemon
+	// is silent, or has a former version.
+	ByCommand Tri `json:"by_command,omitempty"`
 }
 
 // Changes describes how the report of a node differs from an earlier one.

@@ -46,7 +46,7 @@ func TestOnlyALeaseOverrulesManagers(t *testing.T) {
 }
 
 func TestAddressChanges(t *testing.T) {
-	free, held, refused := AddressReport{Address: "X"}, AddressReport{"X", true, ""}, AddressReport{"X", false, "taken"}
+	free, held, refused := AddressReport{Address: "X"}, AddressReport{Address: "X", Held: true}, AddressReport{Address: "X", Problem: "taken"}
 	for _, c := range []struct {
 		before, after AddressReport
 		want          string
@@ -70,9 +70,9 @@ func TestSumUpAddress(t *testing.T) {
 		want string
 	}{
 		{AddressReport{}, AddressReport{}, "<nil>"},
-		{AddressReport{Address: "X"}, AddressReport{"X", true, ""}, "&{X [b] []}"},
-		{AddressReport{Address: "X"}, AddressReport{"X", false, "taken"}, "&{X [] [b: taken]}"},
-		{AddressReport{Address: "Y"}, AddressReport{"X", true, ""}, "&{X [b] [a: its understudy.yaml lacks 'address: X', which b has]}"},
+		{AddressReport{Address: "X"}, AddressReport{Address: "X", Held: true}, "&{X [b] []}"},
+		{AddressReport{Address: "X"}, AddressReport{Address: "X", Problem: "taken"}, "&{X [] [b: taken]}"},
+		{AddressReport{Address: "Y"}, AddressReport{Address: "X", Held: true}, "&{X [b] [a: its understudy.yaml lacks 'address: X', which b has]}"},
 		{AddressReport{Address: "X"}, AddressReport{}, "&{X [] [b: its understudy.yaml lacks 'address: X', which a has]}"},
 	} {
 		if got := fmt.Sprint(SumUpAddress(map[string]AddressReport{"a": c.a, "b": c.b}, "b")); got != c.want {

@@ -206,11 +206,15 @@ func (j *judge) address() {
 		}
 	}
 	all := cluster.SumUpAddress(reports, j.active)
+	needsCommand := slices.ContainsFunc(j.Nodes, func(n Node) bool { return reports[n.Name].ByCommand == cluster.Yes })
 	for _, n := range j.Nodes {
 		switch a := n.Report.Address; {
 		case all != nil && n.Online && n.Kind == cluster.Manager && a.Address != all.Address:
 			j.add(Address, n.Name, j.severityOn(n), "Make address: the same in understudy.yaml of all managers; see docs/guides/address.md.",
 				"clients cannot reach %s while it is active, because it lacks 'address: %s'", n.Name, all.Address)
+		case needsCommand && reports[n.Name].ByCommand == cluster.No: // it would seem to hold the address
+			j.add(Address, n.Name, j.severityOn(n), "Set address_command: in understudy.yaml of all managers or of none. Then restart understudy-address-keeper on each.",
+				"clients may not reach %s while it is active, because it runs without the address_command that another manager has", n.Name)
 		case n.Name == j.active && a.Address != "" && !a.Held:
 			j.add(Address, n.Name, Critical, remedy, "%s is active but does not hold the address %s: %s", n.Name, a.Address, cmp.Or(a.Problem, "it is waiting"))
 		case a.Problem != "":

@@ -46,6 +46,10 @@ var alarmCases = []struct {
 	{"warning address b", func(_ *Snapshot, a, _ *Node) {
 		a.Report.Address = cluster.AddressReport{Address: "10.0.0.50/24", Held: true}
 	}},
+	{"warning address b", func(_ *Snapshot, a, b *Node) { setAddress(a, b, cluster.Yes, cluster.No) }},
+	{"critical address a", func(_ *Snapshot, a, b *Node) { setAddress(a, b, cluster.No, cluster.Yes) }},
+	{"", func(_ *Snapshot, a, b *Node) { setAddress(a, b, cluster.Yes, cluster.Unknown) }},
+	{"", func(_ *Snapshot, a, b *Node) { setAddress(a, b, cluster.No, cluster.No) }},
 	{"warning daemon w", func(s *Snapshot, _, _ *Node) { s.Nodes[2].Report.Vitals.HasConsul = false }},
 	{"warning files b", func(_ *Snapshot, a, _ *Node) {
 		a.Report.Files.Peers = map[string]cluster.FilesLag{"b": {Changes: 1, AgeMs: 31_000}}
@@ -265,4 +269,10 @@ func TestAlarmSaysOnceWhyAStandbyCannotTakeOver(t *testing.T) {
 			t.Errorf("got %+v, want %q", got, want)
 		}
 	}
+}
+
+// setAddress lets a hold the address, and says which nodes have an address_command.
+func setAddress(a, b *Node, commandOnA, commandOnB cluster.Tri) {
+	a.Report.Address = cluster.AddressReport{Address: "10.0.0.50/24", Held: true, ByCommand: commandOnA}
+	b.Report.Address = cluster.AddressReport{Address: "10.0.0.50/24", ByCommand: commandOnB}
 }
