@@ -281,7 +281,7 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(out(c), "%s has a new certificate, valid until %s. Do the same on the other managers.\n",
+	fmt.Fprintf(out(c), "%s has a new certificate, valid until %s. Do the same on each other manager whose certificate has expired.\n",
 		h.Record.Node.Name, now.NotAfter.Format(time.DateOnly))
 	return nil
 }
