@@ -318,8 +318,10 @@ func (j *judge) application(n Node) {
 // config compares the paths under config: with those of the active node, if that answers.
 func (j *judge) config(n Node) {
 	own, active := slices.Clone(n.Report.Config), j.Node(j.active)
-	for i := range own { // these last only in maintenance, or together with a problem
-		own[i].Changed, own[i].Due = false, nil
+	// On other nodes, these last only in maintenance, or together with a problem. The active node's
+	// changes last while a file keeps changing, and no edit of that path becomes a revision then.
+	for i := range own {
+		own[i].Changed, own[i].Due = own[i].Changed && n.Name == j.active, nil
 	}
 	if !active.Online {
 		active = n

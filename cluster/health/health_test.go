@@ -241,6 +241,18 @@ func TestNodesWithOtherConfiguration(t *testing.T) {
 	}
 }
 
+// A file that changes all the time keeps every edit of its path from becoming a revision.
+func TestUnrecordedConfigurationOfTheActiveNodeRaisesAnAlarm(t *testing.T) {
+	s := healthy()
+	revision := cluster.ConfigRevision{}.Next("1", "a", 1, now)
+	for i := range s.Nodes {
+		s.Nodes[i].Report.Config = []cluster.ConfigStatus{{Path: "/etc/app", Revision: revision, Changed: i == 0}}
+	}
+	if alarms := Alarms(s); len(alarms) != 1 || alarms[0].Kind != Config {
+		t.Errorf("the alarms are %v", alarms)
+	}
+}
+
 func TestARunnerRaisesAlarmsOnlyAboutItself(t *testing.T) {
 	s := healthy()
 	r := Node{Node: cluster.Node{Name: "r", Kind: cluster.Runner}, Online: true, Report: s.Nodes[1].Report}
