@@ -1,7 +1,9 @@
 package filesync
 
 import (
+	"bytes"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
@@ -163,10 +165,11 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 	meta := tree.Meta{Mode: v.Mode, UID: owner.uid, GID: owner.gid, ModTime: v.Written, Target: string(v.Target)}
 	now, err := root.Stat(name)
 	exists := err == nil
+	looksSame := exists && now.Size == v.Size && now.ModTime.Equal(v.Written) && now.Target == meta.Target
 	switch {
 	case !exists && !tree.IsMissing(err):
 		return false, err
-	case exists && (!overwrite || now.Size == v.Size && now.ModTime.Equal(v.Written) && now.Target == meta.Target):
+	case exists && !overwrite, looksSame && !v.Mode.IsRegular():
 		return false, nil
 	case exists && now.Mode.IsDir() != v.Mode.IsDir():
 		return false, fmt.Errorf("%s is in the way; move it away and repeat the command", v.Path)
@@ -182,6 +185,9 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 	}); err != nil {
 		return false, err
 	}
+	if looksSame && haveSameData(root, temp, name) { // a program can preserve size and time
+		return false, nil
+	}
 	if exists {
 		id, err := s.versions.Keep(root, name, versions.Replaced, time.Time{})
 		if err == nil {
@@ -192,4 +198,22 @@ func (e *Engine) Restore(v cluster.FileVersion, data io.Reader, overwrite bool) 
 		}
 	}
 	return true, s.unlink(root, name, func() error { return root.Rename(temp, name, exists) })
+}
+
+// haveSameData reports whether two files can be read, and are equal.
+func haveSameData(root *tree.Dir, a, b string) bool {
+	var sums [2][]byte
+	for i, name := range []string{a, b} {
+		file, err := root.Read(name)
+		if err != nil {
+			return false
+		}
+		hash := sha256.New()
+		_, err = io.Copy(hash, file)
+		if errors.Join(err, file.Close()) != nil {
+			return false
+		}
+		sums[i] = hash.Sum(nil)
+	}
+	return bytes.Equal(sums[0], sums[1])
 }
