@@ -132,6 +132,20 @@ func TestShortTroubleRaisesNoAlarm(t *testing.T) {
 	}
 }
 
+// A node's other problems are unknown while it does not answer, which restarts their holds.
+func TestANodeThatMissesPollsHidesNoProblem(t *testing.T) {
+	w := newWorld()
+	w.own = func(r *cluster.Report) { r.Files.Problem = "no space left" }
+	var sent []Message
+	for range 10 {
+		sent = append(sent, w.run(10*time.Second)...)
+		w.offline = "b"
+		sent = append(sent, w.run(2*time.Second)...)
+		w.offline = ""
+	}
+	expect(t, sent, "RaiseAlarm")
+}
+
 func TestASilentMonitorClearsNoAlarm(t *testing.T) {
 	w := newWorld()
 	w.report = func(r *cluster.Report) { r.Vitals.Jobs.Problem = "job-runner does not work" }

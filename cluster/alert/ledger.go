@@ -126,8 +126,8 @@ func (l *Ledger) Advance(in Input) {
 }
 
 // AdvanceLocal brings a node's own ledger up to date. Its alarms are that the node's partition has
-// no majority or no Consul, and that no node is active while no manager can say so. A node that is
-// cut off adds its own alarms.
+// no majority or no Consul, and those of isForManagers while no manager can send them. A node that
+// is cut off adds its own alarms.
 func (l *Ledger) AdvanceLocal(in Input) {
 	l.close(in.At)
 	if !in.IsStale() {
@@ -136,7 +136,7 @@ func (l *Ledger) AdvanceLocal(in Input) {
 	l.noteTakeOver(in)
 	othersCan := slices.ContainsFunc(in.Nodes, isManagerWithConsul)
 	for _, a := range in.Tracker.Lasting() {
-		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan || a.Kind == health.NoActive && !isManager(in.Node(in.Self)) {
+		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan || isForManagers(in.Snapshot, a) {
 			l.raise(in, a, Sender(in.Snapshot) == in.Self)
 		} else if in.CutOff != "" && a.Node == in.Self && slices.Contains(ownKinds, a.Kind) {
 			l.raise(in, a, true)
@@ -146,12 +146,18 @@ func (l *Ledger) AdvanceLocal(in Input) {
 		switch gone := in.Tracker.isGone(a); {
 		case gone && canJudgeLocally(in.Snapshot, a):
 			l.clear(in, a)
-		case !gone && a.Node != "" && in.Tracker.hasHadConsulFor(passOnAfter) && in.Tracker.hasLasted(a):
+		case !gone && slices.Contains(ownKinds, a.Kind) && in.Tracker.hasHadConsulFor(passOnAfter) && in.Tracker.hasLasted(a):
 			delete(l.Raised, a.Key()) // the cluster's ledger has it by now, and will clear it
 		}
 	}
 	l.remind(in)
 	l.shrink()
+}
+
+// isForManagers reports whether s.Self is a witness or a runner that sends an alarm if no manager's
+// monitor runs: that no node is active, or that a manager's daemons are down.
+func isForManagers(s health.Snapshot, a health.Alarm) bool {
+	return !isManager(s.Node(s.Self)) && (a.Kind == health.NoActive || a.Kind == health.Daemon && !s.IsStale() && isManager(s.Node(a.Node)))
 }
 
 // ownKinds lists the kinds of alarm that a node can raise about itself without Consul.

@@ -11,8 +11,13 @@ import (
 	"github.com/understudy-ha/understudy/cluster/health"
 )
 
-// clearAfter is how long a problem must be gone before its alarm is cleared.
-const clearAfter = 5 * time.Second
+const (
+	// clearAfter is how long a problem must be gone before its alarm is cleared.
+	clearAfter = 5 * time.Second
+	// extraHold is added to the hold of a problem that has breaks shorter than clearAfter. One
+	// missed poll of a node or of Consul is such a break.
+	extraHold = time.Minute
+)
 
 // Tracker knows how long each problem has lasted, so that a short one raises no alarm. Every
 // monitor keeps one in memory, to be ready when it becomes the sender.
@@ -24,7 +29,12 @@ type Tracker struct {
 	seen    map[string]span // by key, and by causeKey
 }
 
-type span struct{ first, last time.Time }
+// span is when a problem was seen. It has had no break since resumed.
+type span struct{ first, resumed, last time.Time }
+
+func (s span) hasLasted(hold time.Duration, now time.Time) bool {
+	return now.Sub(s.resumed) >= hold || now.Sub(s.first) >= hold+extraHold
+}
 
 // Observe notes what is wrong at one moment.
 func (t *Tracker) Observe(snapshot health.Snapshot) {
@@ -56,9 +66,9 @@ func causeKey(a health.Alarm, cause string) string { return a.Key() + "/" + caus
 func (t *Tracker) note(key string, before, now time.Time) {
 	s := t.seen[key]
 	if s.last.IsZero() || !s.last.Equal(before) {
-		s.first = now
+		s.resumed = now
 	}
-	t.seen[key] = span{s.first, now}
+	t.seen[key] = span{cmp.Or(s.first, now), s.resumed, now}
 }
 
 // lastingCauses returns the causes of a raised alarm, sorted. Like an alarm, a new cause counts
@@ -66,7 +76,7 @@ func (t *Tracker) note(key string, before, now time.Time) {
 func (t *Tracker) lastingCauses(a health.Alarm, known []string) (causes []string) {
 	for _, c := range slices.Concat(a.Causes, known) {
 		s, seen := t.seen[causeKey(a, c)]
-		if seen && (slices.Contains(known, c) || t.now.Sub(s.first) >= a.Kind.Hold()) {
+		if seen && (slices.Contains(known, c) || s.hasLasted(a.Kind.Hold(), t.now)) {
 			causes = append(causes, c)
 		}
 	}
@@ -77,7 +87,8 @@ func (t *Tracker) lastingCauses(a health.Alarm, known []string) (causes []string
 // suspend keeps a problem from the last observation, but does not count the time since then.
 func (t *Tracker) suspend(a health.Alarm, before time.Time) {
 	if s, ok := t.seen[a.Key()]; ok && s.last.Equal(before) {
-		t.seen[a.Key()] = span{s.first.Add(t.now.Sub(before)), t.now}
+		unknown := t.now.Sub(before)
+		t.seen[a.Key()] = span{s.first.Add(unknown), s.resumed.Add(unknown), t.now}
 	}
 }
 
@@ -94,7 +105,7 @@ func (t *Tracker) Lasting() []health.Alarm {
 }
 
 func (t *Tracker) hasLasted(a health.Alarm) bool {
-	return t.now.Sub(t.seen[a.Key()].first) >= a.Kind.Hold()
+	return t.seen[a.Key()].hasLasted(a.Kind.Hold(), t.now)
 }
 
 func (t *Tracker) hasHadConsulFor(d time.Duration) bool { return t.now.Sub(t.stale) >= d }
