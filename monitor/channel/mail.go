@@ -24,7 +24,7 @@ func (m mailer) send(ctx context.Context, message alert.Message) error {
 	var refused []error
 	for _, to := range m.To {
 		err := m.sendTo(ctx, to, message)
-		if reason := (*mail.SendError)(nil); errors.As(err, &reason) && reason.Reason == mail.ErrSMTPRcptTo {
+		if isRefusal(err) {
 			refused = append(refused, err)
 		} else if err != nil {
 			return err
@@ -34,6 +34,13 @@ func (m mailer) send(ctx context.Context, message alert.Message) error {
 		return errors.Join(refused...)
 	}
 	return nil
+}
+
+// isRefusal reports whether the server has refused a recipient. A server can also do that after the
+// text, as for a recipient's filter. Only a permanent error counts there.
+func isRefusal(err error) bool {
+	e, ok := errors.AsType[*mail.SendError](err)
+	return ok && (e.Reason == mail.ErrSMTPRcptTo || e.Reason == mail.ErrSMTPDataClose && e.ErrorCode()/100 == 5)
 }
 
 func (m mailer) sendTo(ctx context.Context, to string, message alert.Message) error {

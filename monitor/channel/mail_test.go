@@ -24,6 +24,7 @@ import (
 type mailbox struct {
 	got      chan<- string
 	signedIn bool
+	to       string
 }
 
 func (*mailbox) AuthMechanisms() []string { return []string{sasl.Plain} }
@@ -46,13 +47,17 @@ func (m *mailbox) Mail(string, *smtp.MailOptions) error {
 
 func (m *mailbox) Data(r io.Reader) error {
 	text, err := io.ReadAll(r)
+	if code := map[string]int{"filtered@example.org": 550, "busy@example.org": 451}[m.to]; code != 0 {
+		return &smtp.SMTPError{Code: code, Message: "refused"}
+	}
 	if err == nil {
 		m.got <- string(text)
 	}
 	return err
 }
 
-func (*mailbox) Rcpt(to string, _ *smtp.RcptOptions) error {
+func (m *mailbox) Rcpt(to string, _ *smtp.RcptOptions) error {
+	m.to = to
 	if code := map[string]int{"full@example.org": 452, "gone@example.org": 550}[to]; code != 0 {
 		return &smtp.SMTPError{Code: code, Message: "refused"}
 	}
@@ -115,13 +120,17 @@ func TestRefusedRecipientHoldsUpNobody(t *testing.T) {
 	server := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return &mailbox{got: got, signedIn: true}, nil }))
 	go server.Serve(l)
 	defer server.Close()
-	m := mailer{Server: l.Addr().String(), TLS: config.MailPlain, From: "ha@example.org", To: []string{"full@example.org", "gone@example.org"}}
+	m := mailer{Server: l.Addr().String(), TLS: config.MailPlain, From: "ha@example.org", To: []string{"full@example.org", "gone@example.org", "filtered@example.org"}}
 	message := alert.Message{ID: "1", Cluster: "c1", Severity: "warning", Summary: "beta is gone"}
 	if m.send(t.Context(), message) == nil {
 		t.Error("a mail that nobody got is not retried")
 	}
 	m.To = append(m.To, "ops@example.org")
 	if err := m.send(t.Context(), message); err != nil || len(got) != 1 {
-		t.Errorf("%d mails arrived, want 1: %v", len(got), err)
+		t.Fatalf("%d mails arrived, want 1: %v", len(got), err)
+	}
+	<-got
+	if m.To = append(m.To, "busy@example.org"); m.send(t.Context(), message) == nil {
+		t.Error("a mail whose text the server has put off is not retried")
 	}
 }
