@@ -105,6 +105,25 @@ func (r Roots) WithoutLinkedRoots(files []cluster.FileVersion) []cluster.FileVer
 	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return r.Has(f.Path) && f.Mode&fs.ModeSymlink != 0 })
 }
 
+// CheckNoLinks fails if a root is a symbolic link, or lies below one.
+func (r Roots) CheckNoLinks() error { return r.checkLinks(path.Clean) }
+
+// CheckNoLinksAbove fails if a root lies below a symbolic link. Walk lists the files of such a root,
+// but they cannot be read or written.
+func (r Roots) CheckNoLinksAbove() error { return r.checkLinks(path.Dir) }
+
+func (r Roots) checkLinks(first func(root string) string) error {
+	for _, root := range slices.Sorted(maps.Keys(r.paths)) {
+		for name := first(string(root)); len(name) > 1; name = path.Dir(name) {
+			if info, err := os.Lstat(filepath.Join(r.dir, name)); err == nil && info.Mode().Type() == fs.ModeSymlink {
+				return fmt.Errorf("understudy.yaml lists %s, but %s is a symbolic link, which understudy does not follow; "+
+					"put a bind mount in its place", root, name)
+			}
+		}
+	}
+	return nil
+}
+
 // MissingFrom returns the roots that are not in a list of files, sorted.
 func (r Roots) MissingFrom(files []cluster.FileVersion) []cluster.FilePath {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.paths)), func(root cluster.FilePath) bool {

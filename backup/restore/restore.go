@@ -79,7 +79,7 @@ func (h *Host) walk() ([]cluster.FileVersion, error) {
 // ignored at the restored time, and none in a folder that was written by spareUntil.
 func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, spareUntil time.Time, saved []cluster.FilePath) (backups.Changes, error) {
 	roots, err := backup.RootsOf(h.Host)
-	if err != nil {
+	if err = cmp.Or(err, roots.CheckNoLinksAbove()); err != nil {
 		return backups.Changes{}, err
 	}
 	wanted = roots.Of(roots.WithoutLinkedRoots(wanted))

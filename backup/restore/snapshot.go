@@ -80,7 +80,7 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 	if err != nil {
 		return Manifest{}, err
 	}
-	if err := h.checkSnapshotPath(file); err != nil {
+	if err := h.checkSnapshotPaths(file); err != nil {
 		return Manifest{}, err
 	}
 	pg, err := h.postgres()
@@ -124,13 +124,14 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 	return w.Manifest, os.Rename(out.Name(), file)
 }
 
-// checkSnapshotPath fails if the file exists, or is in a directory that a snapshot copies.
-func (h *Host) checkSnapshotPath(file string) error {
+// checkSnapshotPaths fails if the file exists, or is in a directory that a snapshot copies. It also
+// fails if a link would keep files out of the snapshot.
+func (h *Host) checkSnapshotPaths(file string) error {
 	if exists(file) {
 		return fmt.Errorf("%s exists; choose another name", file)
 	}
 	roots, err := backup.RootsOf(h.Host)
-	if err != nil {
+	if err = cmp.Or(err, roots.CheckNoLinks()); err != nil {
 		return err
 	}
 	dir, err := filepath.Abs(filepath.Dir(file))
@@ -217,6 +218,7 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 		}
 		w.Files = append(w.Files, f)
 	}
+	h.WarnOfUnsaved(w.Files)
 	return nil
 }
 

@@ -1,11 +1,16 @@
 package restore
 
 import (
+	"errors"
+	"os"
 	"path/filepath"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -32,5 +37,43 @@ func TestCreatingASnapshotRunsNoCodeOfTheApplication(t *testing.T) {
 	must(t, err)
 	if exists(proof) {
 		t.Error("the application's code ran as a superuser")
+	}
+}
+
+// linkFolder lists /var/app/files as a folder, and keeps its file below /srv. link is the part of
+// that path that leads there.
+func linkFolder(t *testing.T, h *Host, link string) {
+	root := h.Layout.Root
+	h.Config.Files = []config.Folder{{Path: root + "/var/app/files"}}
+	must(t, errors.Join(os.MkdirAll(root+"/srv/app/files", 0o755), os.WriteFile(root+"/srv/app/files/a", nil, 0o644),
+		os.MkdirAll(filepath.Dir(root+"/var"+link), 0o755), os.Symlink(root+"/srv"+link, root+"/var"+link)))
+}
+
+// Only 'cluster start' checks the folders, and a snapshot needs no cluster.
+func TestSnapshotLeavesOutNoFolderSilently(t *testing.T) {
+	t.Parallel()
+	for _, link := range []string{"/app", "/app/files"} {
+		h := newHost(t)
+		linkFolder(t, h, link)
+		_, err := h.CreateSnapshot(t.Context(), filepath.Join(t.TempDir(), "snapshot.zip"))
+		if want := "/var" + link + " is a symbolic link"; err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+	h := newHost(t)
+	h.Config.Files = []config.Folder{{Path: h.Layout.Root + "/misspelt"}}
+	must(t, h.addFiles(t.Context(), &snapshotWriter{}))
+	if got := h.Show.(*notes).text; !strings.Contains(got, "lacks /misspelt") {
+		t.Errorf("the warnings are %q", got)
+	}
+}
+
+// Otherwise the restore would fail only after it has replaced the database.
+func TestRestoreRefusesALinkAboveAFolder(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	linkFolder(t, h, "/app")
+	if _, err := h.changes(nil, nil, time.Time{}, nil); err == nil || !strings.Contains(err.Error(), "/var/app is a symbolic link") {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }
