@@ -105,6 +105,9 @@ func (r *Repository) find(ctx context.Context, at time.Time, reg *registry.Clien
 	p.Before, p.After = backups.Around(files, at)
 	p.Consistent = backups.LastConsistent(files, p.Database.Backups, p.Branch, at)
 	p.Base, err = backups.BaseFor(p.Database.Backups, p.Branch, p.At)
+	if n := len(p.Database.Backups); err != nil && isLatest && n > 0 && p.Database.Backups[n-1].Ended.After(at) {
+		err = fmt.Errorf("%w. 'latest' is the newest backup of files; for the newest commits, use --at now", err)
+	}
 	if err == nil && p.Database.SegmentSize != 0 {
 		p.Base = p.Branch.AvoidDamage(p.Base, p.Database.Backups, archive)
 		p.Before.InGap = p.Branch.IsInGap(p.Before, p.Database.Backups, archive)

@@ -178,6 +178,9 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 	default: // the repository may be a copy with new times
 		fmt.Fprintln(w, "Lost:      every commit after the end of the WAL archive")
 	}
+	if n := len(p.Files); n > 0 && p.Files[n-1].At.Equal(p.At) && !p.Before.Unarchived && p.LastArchived.After(p.At) {
+		fmt.Fprintf(w, "           WAL was archived until %s. --at now keeps its commits, but no backup has their files.\n", formatTime(p.LastArchived))
+	}
 	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), formatTime(p.Base.Ended))
 	if p.Base.DamagedPages {
 		fmt.Fprintln(w, "           This backup has DAMAGED pages, and no backup without damage reaches that time.")

@@ -48,6 +48,20 @@ func TestPlanSaysThatTheArchiveLacksCommits(t *testing.T) {
 	}
 }
 
+// With rare backups of files, "latest" leaves out commits that the archive has.
+func TestPlanOnANewHostOffersTheLaterCommits(t *testing.T) {
+	newest := backups.FileBackup{ID: "1", At: time.Now().Add(-72 * time.Hour)}
+	for after, want := range map[time.Duration]bool{71 * time.Hour: true, -time.Second: false} {
+		p := restore.Plan{LastArchived: newest.At.Add(after)}
+		p.At, p.Before, p.After, p.Files = newest.At, newest, newest, []backups.FileBackup{newest}
+		p.Database.Backups = []backups.BaseBackup{{}}
+		var out strings.Builder
+		if printPlan(&out, p, false); strings.Contains(out.String(), "--at now") != want {
+			t.Errorf("WAL was last archived %s after the backup of files:\n%s", after, &out)
+		}
+	}
+}
+
 func TestPlanPromisesNoArchivingOfADiscardedTimeline(t *testing.T) {
 	var p restore.Plan
 	p.Before, p.Discarded = backups.FileBackup{ID: "1", Unarchived: true}, []backups.Discarded{{Timeline: 2, Followed: true}}
