@@ -108,8 +108,8 @@ func (r Roots) WithoutLinkedRoots(files []cluster.FileVersion) []cluster.FileVer
 // CheckNoLinks fails if a root is a symbolic link, or lies below one.
 func (r Roots) CheckNoLinks() error { return r.checkLinks(path.Clean) }
 
-// CheckNoLinksAbove fails if a root lies below a symbolic link. Walk lists the files of such a root,
-// but they cannot be read or written.
+// CheckNoLinksAbove fails if a root lies below a symbolic link. Walk lists the files of such a
+// root, but they cannot be read or written.
 func (r Roots) CheckNoLinksAbove() error { return r.checkLinks(path.Dir) }
 
 func (r Roots) checkLinks(first func(root string) string) error {
