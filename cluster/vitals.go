@@ -33,6 +33,8 @@ type Vitals struct {
 	UnitsRefused bool `json:"units_refused,omitempty"`
 	// Disabled has the units of the daemons that would not start at the next boot.
 	Disabled []string `json:"disabled,omitempty"`
+	// Crashing has the units of the daemons that were restarted again and again in the last minutes.
+	Crashing []string `json:"crashing,omitempty"`
 	// StrayServers has the addresses of Consul's servers that belong to no manager or witness.
 	StrayServers []string `json:"stray_servers,omitempty"`
 	// RaftBehind is true if this node's Consul server does not store the leader's changes.

@@ -77,6 +77,7 @@ func Run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { m.vitals.watchPolkit(ctx, tryEvery, host.Units().ResetFailed); return nil })
 	daemons := packaging.DaemonsOf(host.Record.Node.Kind)
 	group.Go(func() error { m.vitals.watchBoot(ctx, tryEvery, daemons, host.Units().Definition); return nil })
+	group.Go(func() error { m.vitals.watchRestarts(ctx, tryEvery, daemons, host.Units().State); return nil })
 	if host.Record.Node.Kind == cluster.Manager {
 		view := func() cluster.View { v, _ := m.observer.recent(); return v }
 		group.Go(func() error { m.vitals.watchServers(ctx, view, reg.Raft.Addresses); return nil })

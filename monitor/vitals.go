@@ -33,6 +33,7 @@ type vitals struct {
 
 	closedPorts  atomic.Pointer[[]string] // set by watchPorts
 	disabled     atomic.Pointer[[]string] // set by watchBoot
+	crashing     atomic.Pointer[[]string] // set by watchRestarts
 	strayServers atomic.Pointer[[]string] // set by watchServers
 	raftBehind   atomic.Bool              // set by watchRaftLog
 	unitsRefused atomic.Bool              // set by watchPolkit
@@ -52,21 +53,22 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
 	}
-	if closed := v.closedPorts.Load(); closed != nil {
-		v.last.ClosedPorts = *closed
-	}
-	if disabled := v.disabled.Load(); disabled != nil {
-		v.last.Disabled = *disabled
-	}
-	if strays := v.strayServers.Load(); strays != nil {
-		v.last.StrayServers = *strays
-	}
+	v.last.ClosedPorts, v.last.StrayServers = listOf(&v.closedPorts), listOf(&v.strayServers)
+	v.last.Disabled, v.last.Crashing = listOf(&v.disabled), listOf(&v.crashing)
 	if certs, err := v.host.Certs.Info(); err == nil {
 		v.last.CertExpires, v.last.CAExpires = certs.Own.NotAfter, certs.CAs[0].NotAfter
 	}
 	if err := statefile.Write(v.host.Layout.Vitals(), v.last); err != nil {
 		v.host.Log.Warn("vitals not written", "error", err)
 	}
+}
+
+// listOf returns what a watcher has stored, or nil before its first result.
+func listOf(p *atomic.Pointer[[]string]) []string {
+	if list := p.Load(); list != nil {
+		return *list
+	}
+	return nil
 }
 
 // watchBackups judges the backups until ctx ends. The monitor does that, because a dead

@@ -128,6 +128,7 @@ var alarmCases = []struct {
 		b.Report.Streaming, b.Failing["postgres-port"] = false, "does not accept connections"
 	}},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disabled = []string{"understudy-consul.service"} }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Crashing = []string{"understudy-consul.service"} }},
 	{"warning daemon a", func(_ *Snapshot, a, _ *Node) { a.Report.WatcherDown = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals = cluster.Vitals{} }},
 	{"warning backup", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Backups.Problem = "the last one is old" }},

@@ -157,6 +157,10 @@ func (j *judge) daemons(n Node) {
 		j.add(Daemon, n.Name, Warning, "Run 'systemctl enable' there for each of these units.",
 			"the next boot of %s would not start %s", n.Name, strings.Join(disabled, ", ")).addCauses("disabled")
 	}
+	if crashing := limitList(n.Report.Vitals.Crashing); len(crashing) > 0 {
+		j.add(Daemon, n.Name, Warning, "'journalctl -u UNIT' there says why. The alarm ends a few minutes after the last crash.",
+			"%s keeps crashing on %s", strings.Join(crashing, ", "), n.Name).addCauses("crashing")
+	}
 	if problem := n.Report.Vitals.ChannelProblem; problem != "" {
 		about := ""
 		if n.Kind == cluster.Runner { // it must not raise or hide the cluster's alarm
