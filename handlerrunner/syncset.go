@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -329,33 +330,27 @@ func (c lastConnected) update(now time.Time, db cluster.Database, members []stri
 	return standbys
 }
 
-// lastFlushed records how far each standby has flushed, and when it last kept up or advanced.
+// lastFlushed records how far each standby has flushed.
 type lastFlushed map[string]flush
 
 type flush struct {
-	lsn    wal.LSN
-	at     time.Time
-	keptUp bool // at the last look
+	lsn         wal.LSN
+	behindSince time.Time // when the primary was first seen beyond lsn; zero until then
 }
 
 // stalledFor notes the standbys' positions. It returns how long each has been behind without any
 // progress, connected or not. A new connection has the position zero until it reports one.
 func (f lastFlushed) stalledFor(now time.Time, db cluster.Database) map[string]time.Duration {
 	for _, s := range db.Standbys {
-		last, known := f[s.Name]
-		keepsUp := s.Flushed >= db.Position.LSN
-		unseen := last.keptUp && now.Sub(last.at) >= dropAfter // it may have fallen behind just now
-		if !known || unseen || keepsUp || s.Flushed != 0 && s.Flushed != last.lsn {
-			last.lsn, last.at = s.Flushed, now
+		if last, known := f[s.Name]; !known || s.Flushed != 0 && s.Flushed != last.lsn {
+			f[s.Name] = flush{lsn: s.Flushed}
 		}
-		last.keptUp = keepsUp
-		f[s.Name] = last
 	}
 	stalled := map[string]time.Duration{}
 	for name, last := range f {
-		stalled[name] = now.Sub(last.at)
-		if !slices.ContainsFunc(db.Standbys, func(s cluster.Downstream) bool { return s.Name == name }) {
-			f[name] = flush{lsn: last.lsn, at: last.at} // it is away, so it has not kept up
+		if last.lsn < db.Position.LSN {
+			last.behindSince = cmp.Or(last.behindSince, now)
+			f[name], stalled[name] = last, now.Sub(last.behindSince)
 		}
 	}
 	return stalled

@@ -109,7 +109,7 @@ func TestTimeWithoutAConnectionIsAStall(t *testing.T) {
 	b := []cluster.Downstream{{Name: "b", Flushed: 100}}
 	f.stalledFor(began, cluster.Database{Position: wal.Position{LSN: 100}, Standbys: b})
 	f.stalledFor(began.Add(time.Second), cluster.Database{Position: wal.Position{LSN: 200}})
-	if got := f.stalledFor(began.Add(time.Minute), cluster.Database{Position: wal.Position{LSN: 200}, Standbys: b})["b"]; got != time.Minute {
+	if got := f.stalledFor(began.Add(time.Second+time.Minute), cluster.Database{Position: wal.Position{LSN: 200}, Standbys: b})["b"]; got != time.Minute {
 		t.Errorf("stalled for %s, want a minute", got)
 	}
 }
