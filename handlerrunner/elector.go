@@ -116,6 +116,20 @@ func (e *elector) electedStillServes(ctx context.Context, view cluster.View) boo
 	return serves
 }
 
+// electedServedMinority reports whether the elected node says that it has served a minority. This
+// node cannot always suspect that by itself: the clocks of a suspended virtual machine stand still.
+// A dead node must not delay the failover, so one that misses the probes is not asked.
+func (e *elector) electedServedMinority(view cluster.View) bool {
+	name := view.Elected.Node
+	if name == e.Node || !view.MayServeMinority(name) || slices.Contains(e.Verdict().Missing, name) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(e.background.ctx, answerGrace)
+	defer cancel()
+	r, err := e.Peers.Report(ctx, view.Nodes[name])
+	return err == nil && r.Partition.ServedBy() == name
+}
+
 // checkVacant fails if the elected node still serves. With an empty sync set it does so without the
 // lock, in failsafe mode. A silent node passes, because the operator has said that it is lost.
 func (e *elector) checkVacant(ctx context.Context) error {
@@ -250,6 +264,7 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 	waitForAll := waiting.Suspects(time.Now(), b.View, e.describe())
 	grace := time.NewTimer(answerGrace)
 	defer grace.Stop()
+	waitForAll = waitForAll || e.electedServedMinority(b.View)
 	for graceIsOver := false; len(missing) > 0; {
 		select {
 		case r := <-replies:

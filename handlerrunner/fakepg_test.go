@@ -78,6 +78,8 @@ type fakePG struct {
 	stalled    bool // its receiver is connected and gets nothing
 	walRemoved bool // the WAL that it needs is gone, until it is cloned
 
+	halfOpenAt time.Time // for a second, its receiver has not noticed that the connection is gone
+
 	disk string // the disk's problem, if any
 
 	failRewinds, failClones int // this many of the next ones fail
@@ -225,7 +227,7 @@ func (p *fakePG) Observe(ctx context.Context) (cluster.Database, error) {
 		db.PID = outsidePID
 	}
 	if !p.primary {
-		db.Upstream = p.upstream
+		db.Upstream, db.Streaming = p.upstream, time.Since(p.halfOpenAt) < time.Second
 		p.observeReplay(&db)
 	}
 	if p.primary {

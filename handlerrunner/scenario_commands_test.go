@@ -241,11 +241,9 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.lagBy(d)
 		return err
 	},
-	"hang-data-disk": func(_ *world, h *host, _ []string) error {
-		h.pg.frozen, h.units.unkillable = true, true
-		return nil
-	},
-	"replay-behind": func(_ *world, h *host, _ []string) error { h.pg.unreplayed = 1 << 30; return nil },
+	"hang-data-disk": func(_ *world, h *host, _ []string) error { h.pg.frozen, h.units.unkillable = true, true; return nil },
+	"half-open":      func(_ *world, h *host, _ []string) error { h.pg.halfOpenAt = time.Now(); return nil },
+	"replay-behind":  func(_ *world, h *host, _ []string) error { h.pg.unreplayed = 1 << 30; return nil },
 	// The system's disk hangs from an event of that kind on, whatever the caller's context says.
 	"hang-disk-at": func(_ *world, h *host, args []string) error { h.hangAt = args[0]; return nil },
 	"show-kept": func(w *world, h *host, _ []string) error {
