@@ -145,13 +145,18 @@ func (d Dir) InstallGossipKey(key string) error {
 	return d.write(d.GossipFile(), []byte(key+"\n"), private)
 }
 
-// Derive computes a secret as an HMAC of text, keyed with the CA's key.
+// Derive computes a secret as an HMAC of text, keyed with the CA's key. All managers get the same
+// secret, even if a pasted key has other line breaks.
 func (d Dir) Derive(text string) (secret [16]byte, err error) {
 	key, err := d.CAKey()
 	if err != nil {
 		return secret, err
 	}
-	mac := hmac.New(sha256.New, key)
+	der, err := decodePEM(blockKey, key)
+	if err != nil {
+		return secret, fmt.Errorf("key %w", d.corruptError(d.CAKeyFile(), err))
+	}
+	mac := hmac.New(sha256.New, encodePEM(blockKey, der))
 	mac.Write([]byte(text))
 	copy(secret[:], mac.Sum(nil))
 	return secret, nil

@@ -1,7 +1,12 @@
 package certs
 
 import (
+	"bytes"
+	"crypto/hmac"
+	"crypto/sha256"
+	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 )
@@ -27,6 +32,27 @@ func TestRenewalAfterClockJump(t *testing.T) {
 		must(t, err)
 		if got := has.NeedsRenewal(now.Add(c.clock)); got != c.due {
 			t.Errorf("%s: due is %t, want %t", name, got, c.due)
+		}
+	}
+}
+
+// Join tokens work on every manager only if all derive the same secrets.
+func TestAPastedCAKeyDerivesTheSameSecrets(t *testing.T) {
+	d := Dir(t.TempDir())
+	must(t, d.NewCA("test"))
+	want, err := d.Derive("seal")
+	must(t, err)
+	key, err := d.CAKey()
+	must(t, err)
+	former := hmac.New(sha256.New, key) // as managers of former versions derive it
+	former.Write([]byte("seal"))
+	if !bytes.HasPrefix(former.Sum(nil), want[:]) {
+		t.Error("the secret differs from that of a former version")
+	}
+	for _, pasted := range []string{string(key) + "\n", strings.TrimSpace(string(key)), strings.ReplaceAll(string(key), "\n", "\r\n")} {
+		must(t, os.WriteFile(d.CAKeyFile(), []byte(pasted), private))
+		if got, err := d.Derive("seal"); err != nil || got != want {
+			t.Errorf("a key that ends with %q derives another secret: %v", pasted[len(pasted)-3:], err)
 		}
 	}
 }
