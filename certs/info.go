@@ -76,9 +76,10 @@ func (d Dir) DamagedFile() string {
 	return ""
 }
 
-// HasCAKey reports whether CAKeyFile holds the key of a trusted CA.
-func (d Dir) HasCAKey() bool {
-	cas, _ := d.cas()
+// LacksCAKey reports whether CAKeyFile is unusable, or holds the key of no trusted CA. It does not
+// blame the key for a damaged CAFile.
+func (d Dir) LacksCAKey() bool {
+	cas, noCAs := d.cas()
 	key, err := d.key(d.CAKeyFile(), false)
-	return err == nil && caForKey(cas, key) != nil
+	return err != nil || noCAs == nil && caForKey(cas, key) == nil
 }

@@ -34,7 +34,7 @@ func (v *vitals) unreadableKey() string {
 
 // lacksCAKey reports whether this is a manager that could not renew its certificate.
 func (v *vitals) lacksCAKey() bool {
-	return v.host.Record.Node.Kind == cluster.Manager && !v.host.Certs.HasCAKey()
+	return v.host.Record.Node.Kind == cluster.Manager && v.host.Certs.LacksCAKey()
 }
 
 // isRenewalStuck reports whether Consul or PostgreSQL keeps the former certificate. That one

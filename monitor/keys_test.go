@@ -53,6 +53,8 @@ func TestAManagerThatCannotSignIsReported(t *testing.T) {
 	expect(true, os.Remove(h.Certs.CAKeyFile()))
 	h.Record.Node.Kind = cluster.Witness
 	expect(false, nil)
+	h.Record.Node.Kind, h.Certs = cluster.Manager, certs.Dir(t.TempDir())
+	expect(false, errors.Join(h.Certs.NewCA("test"), os.Truncate(h.Certs.CAFile(), 100))) // the key is fine
 }
 
 func TestAStuckRenewalIsReported(t *testing.T) {
