@@ -83,16 +83,23 @@ func (m Message) IsTest() bool { return len(m.Events) > 0 && m.Events[0].Name ==
 // Brief returns the message without its texts, for a server that refuses its size or its content.
 func (m Message) Brief() Message {
 	m.Summary = "run 'understudy cluster events' and 'cluster check'; the full alert was refused"
-	m.Alarms, m.Events = []health.Alarm{}, slices.Clone(m.Events)
+	m.Alarms, m.Events = slices.Clone(m.Alarms), slices.Clone(m.Events)
+	for i, a := range m.Alarms {
+		m.Alarms[i] = briefAlarm(a)
+	}
 	for i := range m.Events {
 		n := &m.Events[i]
 		n.Text, n.Explain = n.Name, nil
-		if a := n.Alarm; a != nil {
-			n.Text = strings.TrimSpace(fmt.Sprint(n.Name, " ", a.Kind, " ", a.Node))
-			n.Alarm = &health.Alarm{Kind: a.Kind, Node: a.Node, Severity: a.Severity}
+		if n.Alarm != nil {
+			n.Alarm = new(briefAlarm(*n.Alarm))
+			n.Text += " " + n.Alarm.Text
 		}
 	}
 	return m
+}
+
+func briefAlarm(a health.Alarm) health.Alarm {
+	return health.Alarm{Kind: a.Kind, Node: a.Node, Severity: a.Severity, Text: strings.TrimSpace(string(a.Kind) + " " + a.Node)}
 }
 
 // Subject returns the message in one line.

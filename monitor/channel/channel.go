@@ -37,7 +37,7 @@ func All(conf config.Alerts, log *slog.Logger) (all []Channel) {
 	}
 	for i, w := range conf.Webhooks {
 		u, _ := url.Parse(w.URL) // config has checked it
-		all = append(all, Channel{fmt.Sprintf("webhook %d (%s)", i+1, u.Host), remote(webhook(w).send)})
+		all = append(all, Channel{fmt.Sprintf("webhook %d (%s)", i+1, u.Host), remote(orBrief(webhook(w).send))})
 	}
 	return all
 }
@@ -45,15 +45,23 @@ func All(conf config.Alerts, log *slog.Logger) (all []Channel) {
 // errRefused means that the server works, but will never take this message.
 var errRefused = errors.New("the message is refused")
 
-// remote wraps the sending to a server. A refused message would hold back all later ones, so its
-// brief form takes its place.
-func remote(send func(context.Context, alert.Message) error) func(context.Context, alert.Message) error {
+type sendFunc = func(context.Context, alert.Message) error
+
+// orBrief sends the brief form in place of a refused message, which would hold back all later ones.
+func orBrief(send sendFunc) sendFunc {
 	return func(ctx context.Context, m alert.Message) error {
 		err := send(ctx, m)
 		if errors.Is(err, errRefused) && !m.IsTest() {
-			err = send(ctx, m.Brief())
+			return send(ctx, m.Brief())
 		}
-		if err != nil {
+		return err
+	}
+}
+
+// remote wraps the sending to a server.
+func remote(send sendFunc) sendFunc {
+	return func(ctx context.Context, m alert.Message) error {
+		if err := send(ctx, m); err != nil {
 			// It can quote whoever answers at the server's address, and becomes part of the node's
 			// report, which others read only up to 1 MiB.
 			return errors.New(logs.Cut(cluster.OneLine(err.Error()), 2*logs.Short))

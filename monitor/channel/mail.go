@@ -23,7 +23,8 @@ type mailer config.Mail
 func (m mailer) send(ctx context.Context, message alert.Message) error {
 	var refused []error
 	for _, to := range m.To {
-		err := m.sendTo(ctx, to, message)
+		send := orBrief(func(ctx context.Context, form alert.Message) error { return m.sendTo(ctx, to, form) })
+		err := send(ctx, message)
 		if isRefusal(err) {
 			refused = append(refused, err)
 		} else if err != nil {
@@ -40,7 +41,7 @@ func (m mailer) send(ctx context.Context, message alert.Message) error {
 // text, as for a recipient's filter. Only a permanent error counts there.
 func isRefusal(err error) bool {
 	e, ok := errors.AsType[*mail.SendError](err)
-	return ok && (e.Reason == mail.ErrSMTPRcptTo || e.Reason == mail.ErrSMTPDataClose && e.ErrorCode()/100 == 5)
+	return ok && e.Reason == mail.ErrSMTPRcptTo || errors.Is(err, errRefused)
 }
 
 func (m mailer) sendTo(ctx context.Context, to string, message alert.Message) error {

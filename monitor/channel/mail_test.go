@@ -50,6 +50,9 @@ func (m *mailbox) Data(r io.Reader) error {
 	if code := map[string]int{"filtered@example.org": 550, "busy@example.org": 451}[m.to]; code != 0 {
 		return &smtp.SMTPError{Code: code, Message: "refused"}
 	}
+	if m.to == "pager@example.org" && len(text) > 2000 {
+		return &smtp.SMTPError{Code: 552, Message: "too large"}
+	}
 	if err == nil {
 		m.got <- string(text)
 	}

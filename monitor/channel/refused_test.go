@@ -57,3 +57,27 @@ func TestAMessageThatIsTooLargeArrivesInBrief(t *testing.T) {
 		}
 	}
 }
+
+func TestARecipientWithALimitGetsABriefReminder(t *testing.T) {
+	got := make(chan string, 2)
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return &mailbox{got: got, signedIn: true}, nil }))
+	go server.Serve(l)
+	defer server.Close()
+
+	alarm := health.Alarm{Kind: health.Disk, Node: "beta", Severity: health.Critical, Text: strings.Repeat("long ", 1000)}
+	reminder := alert.Message{ID: "1", Cluster: "c1", Severity: alarm.Severity, Summary: "still: a disk is full", Alarms: []health.Alarm{alarm}}
+	conf := &config.Mail{Server: l.Addr().String(), TLS: config.MailPlain, From: "ha@example.org", To: []string{"pager@example.org", "ops@example.org"}}
+	if err := All(config.Alerts{Mail: conf}, nil)[0].Send(t.Context(), reminder); err != nil || len(got) != 2 {
+		t.Fatalf("%d mails arrived, want 2: %v", len(got), err)
+	}
+	if text := <-got; !strings.Contains(text, "CRITICAL: disk beta") {
+		t.Errorf("the brief mail names no alarm:\n%s", text)
+	}
+	if text := <-got; !strings.Contains(text, "long long") {
+		t.Errorf("the other recipient lacks the full text:\n%s", text)
+	}
+}
