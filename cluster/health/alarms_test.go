@@ -173,6 +173,7 @@ var alarmCases = []struct {
 	}},
 	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.UnreadableKey = "node.key" }},
 	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.NoCAKey = true }},
+	{"", func(s *Snapshot, _, _ *Node) { s.Nodes[2].Report.Vitals.NoCAKey = true }}, // it must not ask for the key
 	{"warning certificate b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.RenewalStuck = true }},
 	{"warning maintenance", func(s *Snapshot, a, b *Node) {
 		b.Report.Checks = cluster.AppChecks{{Status: cluster.AppPassing}}

@@ -68,7 +68,7 @@ func (j *judge) host(n Node) {
 		j.add(Certificate, n.Name, Warning, `See "Repair the permissions of the keys" in docs/guides/certificates.md.`,
 			"Consul or handler-runner cannot read cluster-ssl/%s on %s, and could not start again", v.UnreadableKey, n.Name).addCauses("unreadable")
 	}
-	if v.NoCAKey {
+	if v.NoCAKey && n.Kind == cluster.Manager { // no other node may make an operator give it that key
 		j.add(Certificate, n.Name, Warning, `See "Replace a lost ca.key" in docs/guides/certificates.md.`,
 			"%s has no usable cluster-ssl/ca.key, so it can neither renew certificates nor admit nodes", n.Name).addCauses("ca.key")
 	}
