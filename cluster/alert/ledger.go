@@ -136,7 +136,7 @@ func (l *Ledger) AdvanceLocal(in Input) {
 	l.noteTakeOver(in)
 	othersCan := slices.ContainsFunc(in.Nodes, isManagerWithConsul)
 	for _, a := range in.Tracker.Lasting() {
-		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan || isForManagers(in.Snapshot, a) {
+		if a.Kind == health.CutOff || a.Kind == health.NoConsul && !othersCan || isForManagers(in, a) {
 			l.raise(in, a, Sender(in.Snapshot) == in.Self)
 		} else if in.CutOff != "" && a.Node == in.Self && slices.Contains(ownKinds, a.Kind) {
 			l.raise(in, a, true)
@@ -154,10 +154,12 @@ func (l *Ledger) AdvanceLocal(in Input) {
 	l.shrink()
 }
 
-// isForManagers reports whether s.Self is a witness or a runner that sends an alarm if no manager's
-// monitor runs: that no node is active, or that a manager's daemons are down.
-func isForManagers(s health.Snapshot, a health.Alarm) bool {
-	return !isManager(s.Node(s.Self)) && (a.Kind == health.NoActive || a.Kind == health.Daemon && !s.IsStale() && isManager(s.Node(a.Node)))
+// isForManagers reports whether in.Self is a witness or a runner that sends an alarm if no manager's
+// monitor runs: that no node is active, or that a manager's monitor stays down.
+func isForManagers(in Input, a health.Alarm) bool {
+	monitorDown := a.Kind == health.Daemon && !in.IsStale() && isManager(in.Node(a.Node)) &&
+		slices.Contains(in.Tracker.lastingCauses(a, nil), health.MonitorDown)
+	return !isManager(in.Node(in.Self)) && (a.Kind == health.NoActive || monitorDown)
 }
 
 // ownKinds lists the kinds of alarm that a node can raise about itself without Consul.

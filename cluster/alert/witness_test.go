@@ -12,8 +12,8 @@ import (
 func TestWitnessReportsThatNoManagerHasAMonitor(t *testing.T) {
 	w := newWorld()
 	// run returns what the witness sends while the monitors of some managers are down.
-	run := func(down int) (sent []Message) {
-		for range 300 {
+	run := func(down, seconds int) (sent []Message) {
+		for range seconds {
 			w.now = w.now.Add(time.Second)
 			s := w.snapshot()
 			s.Self = "w"
@@ -30,9 +30,15 @@ func TestWitnessReportsThatNoManagerHasAMonitor(t *testing.T) {
 		}
 		return sent
 	}
-	expect(t, run(1))
-	expect(t, run(0))
-	expect(t, run(2), "RaiseAlarm+RaiseAlarm")
-	expect(t, run(1), "ClearAlarm")
-	expect(t, run(0), "ClearAlarm")
+	expect(t, run(1, 300))
+	expect(t, run(0, 300))
+	expect(t, run(2, 300), "RaiseAlarm+RaiseAlarm")
+	expect(t, run(1, 300), "ClearAlarm")
+	expect(t, run(0, 300), "ClearAlarm")
+
+	// A short restart of the monitors is no news, even while a manager has another alarm of that kind.
+	w.report = func(r *cluster.Report) { r.Vitals.Disabled = []string{"understudy-consul.service"} }
+	expect(t, run(0, 300))
+	expect(t, run(2, 3))
+	expect(t, run(0, 300))
 }

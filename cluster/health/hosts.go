@@ -119,6 +119,9 @@ func (j *judge) expiry(node, what string, at time.Time, remedy string) {
 	}
 }
 
+// MonitorDown is the cause of the alarm Daemon for a node whose monitor does not run.
+const MonitorDown = "monitor"
+
 func (j *judge) daemons(n Node) {
 	down := func(unit string) {
 		j.add(Daemon, n.Name, Warning, "See 'systemctl status understudy-"+unit+"' there.", "%s does not work on %s", unit, n.Name).addCauses(unit)
@@ -135,7 +138,7 @@ func (j *judge) daemons(n Node) {
 		down("consul-watcher")
 	}
 	if n.Report.Vitals.At.IsZero() {
-		down("monitor")
+		down(MonitorDown)
 	} else if !n.Report.Vitals.HasConsul && !j.IsStale() && !agentDown {
 		j.add(Daemon, n.Name, Warning, "Check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts, and 'journalctl -u understudy-consul' there.",
 			"%s cannot read Consul, so the next failover may fail", n.Name).addCauses("consul")
