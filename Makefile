@@ -54,8 +54,9 @@ check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 
 # The nodes of all test clusters would share one disk. When it stalls, their leases end.
 check test e2e e2e-admin e2e-long e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-upgrade chaos: export TMPDIR ?= $(shell packaging/tmpdir)
 
-# Continuous integration has no time for these tests of test/e2e, packaging and services. "make e2e-admin" runs them.
+# Continuous integration has no time for these tests of test/e2e, packaging, registry and services. "make e2e-admin" runs them.
 export ADMIN_TESTS := TestCertificates|TestNewCA|TestSecrets|TestInterrupts|TestTeardown|TestFailedJoin|TestFailedJoinAfterRemoval|TestVoterMissesAReplacement|TestSnapshots|TestPackages|TestDocker
+ADMIN_TESTS := $(ADMIN_TESTS)|TestFormerLeader.*|TestConsulVotesForAServerThatJoinedInItsAbsence|TestRevertedMajorityDoesNotElectALaterServer
 # Nor for these of test/e2e and filesync. "make e2e-long" runs them.
 export LONG_TESTS := TestScenarios|TestASparseFileOf10GB|TestRandomFailovers
 
@@ -74,9 +75,9 @@ e2e: build package ## the life of a cluster on whole machines, from git clone to
 	$(GO) test -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
-e2e-admin: build ## an administrator's rare tasks: new keys, interrupted joins, teardown, snapshots, packages, Docker (as root)
+e2e-admin: build ## an administrator's rare tasks: new keys, interrupted joins, teardown, snapshots, packages, Docker; slow tests of Consul's edits (as root)
 	@packaging/setup test admin
-	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./packaging ./services -run '^($(ADMIN_TESTS))$$'
+	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./packaging ./registry ./services -run '^($(ADMIN_TESTS))$$'
 
 e2e-long: build ## the acceptance scenarios on a dev cluster, random failovers of file-sync, and a sparse file of 10 GB (as root)
 	@packaging/setup test
