@@ -283,7 +283,8 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 		}
 		soFar := b
 		soFar.Answers = slices.Concat(b.Answers, answers)
-		if !waitForAll && soFar.EndsEarly(e.Node, missing, graceIsOver) {
+		// An answer that has arrived counts, even if the grace period ended before it was read.
+		if !waitForAll && len(replies) == 0 && soFar.EndsEarly(e.Node, missing, graceIsOver) {
 			break
 		}
 	}

@@ -23,7 +23,7 @@ func (h *host) report() cluster.VerdictReport {
 	r := cluster.VerdictReport{Verdict: h.verdict, Reason: "scenario"}
 	for _, name := range h.w.sorted() {
 		o := h.w.hosts[name]
-		if _, member := h.w.reg.view.Nodes[name]; member && (o == h || h.reaches(o) && !o.dead && !o.frozen()) {
+		if _, member := h.w.reg.view.Nodes[name]; member && (o == h || o.seemsAlive || h.reaches(o) && !o.dead && !o.frozen()) {
 			r.Reached = append(r.Reached, name)
 		} else if member {
 			r.Missing = append(r.Missing, name)

@@ -189,6 +189,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	},
 	"freeze":       func(_ *world, h *host, _ []string) error { h.thaw = make(chan struct{}); return nil },
 	"thaw":         func(_ *world, h *host, _ []string) error { close(h.thaw); h.thaw = nil; return nil },
+	"seem-alive":   func(_ *world, h *host, _ []string) error { h.seemsAlive = true; return nil },
 	"isolate":      func(_ *world, h *host, _ []string) error { h.isolated = true; return nil },
 	"cut-link":     func(w *world, h *host, args []string) error { h.cutFrom = w.hosts[args[0]]; return nil },
 	"kill-watcher": func(_ *world, h *host, _ []string) error { h.noWatcher = true; return nil },

@@ -75,6 +75,8 @@ type host struct {
 	cutFrom   *host  // only the link to that host is broken
 	hangAt    string // the kind of event at which its disk hangs
 
+	seemsAlive bool // the probes of the others have not missed it yet
+
 	dead        bool          // no power
 	thaw        chan struct{} // if set, the host is frozen until this is closed
 	isolated    bool          // its network is gone
