@@ -108,8 +108,13 @@ func TestGossipKeyStaysForAFailedAgent(t *testing.T) {
 
 	b.Restart()
 	waitFor(t, "b is back", alive(2))
-	if err := c.Gossip.KeepKey(ctx, key, 2); err == nil {
-		t.Fatal("KeepKey succeeded before b has switched")
+	// Gossip may still deliver the switch to b. KeepKey may succeed only then.
+	if c.Gossip.KeepKey(ctx, key, 2) == nil {
+		rings, err := rawClient(t, a).Operator().KeyringList(nil)
+		check(t, err)
+		if rings[0].PrimaryKeys[key] != 2 {
+			t.Fatalf("KeepKey succeeded before b has switched: %+v", rings[0])
+		}
 	}
 	check(t, c.Gossip.UseKey(ctx, key))
 	check(t, c.Gossip.KeepKey(ctx, key, 2))
