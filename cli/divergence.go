@@ -340,7 +340,7 @@ func printReport(w io.Writer, r divergence.Report) {
 	if r.Committed {
 		fmt.Fprintf(w, "%d applied, %d conflicts\n", r.Applied, len(r.Conflicts))
 		if len(r.Conflicts) == 0 { // otherwise the export has rows that are nowhere else
-			fmt.Fprintln(w, "The export raises an alarm until you delete its folder; 'understudy cluster check' says where.")
+			fmt.Fprintln(w, "The export raises an alarm until you delete its folder; 'understudy doctor' says where.")
 		}
 		return
 	}
