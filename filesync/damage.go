@@ -70,8 +70,9 @@ func (e *Engine) damageConditions() (list []condition) {
 			}
 			first := slices.Min(slices.Collect(maps.Keys(f.damaged)))
 			list = append(list, condition{key: "damaged " + f.ID, message: fmt.Sprintf(
-				"%s cannot send %s, such as %q: %v. Check the disk. As the file's owner, replace it with a good copy, "+
-					"or delete it. If its data is right, touch it",
+				"%s cannot send %s, such as %q: %v. If a program writes it through mmap, see \"Files that a program "+
+					"maps into memory\" in docs/guides/files.md. Otherwise check the disk. As the file's owner, "+
+					"replace it with a good copy, or delete it. If its data is right, touch it",
 				e.opts.Name, cluster.Plural(len(f.damaged), "file"), f.fullName(first), f.damaged[first].cause)})
 		})
 	}

@@ -55,6 +55,10 @@ func TestADamagedFileIsNamed(t *testing.T) {
 			if !strings.Contains(strings.Join(r.Warnings, ""), text) || r.Problem != "" || r.Broken || r.Complete != cluster.Yes {
 				t.Errorf("a must warn, and do no more: %+v", r)
 			}
+			// Writes through mmap look the same, and deleting such a file would break its program.
+			if !strings.Contains(strings.Join(r.Warnings, ""), "mmap") {
+				t.Errorf("the warning blames only the disk: %q", r.Warnings)
+			}
 			if err := a.wait(200*time.Millisecond, b); err == nil || b.read("photo") != "-" {
 				t.Errorf("the wait returns %v, and b has %q", err, b.read("photo"))
 			}
