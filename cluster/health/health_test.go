@@ -367,6 +367,7 @@ func TestReasonNamesNodesThatHoldNoElection(t *testing.T) {
 		{cluster.Rejoining, "", "it has won; b cannot be elected in the state rejoining"},
 		{cluster.Rejoining, "its disk\nis old", "it has won; b cannot be elected in the state rejoining: its disk is old"},
 		{cluster.Failed, "", "it has won; b cannot be elected in the state failed"},
+		{cluster.Fenced, "its disk is old", "it has won; b cannot be elected in the state fenced: its disk is old"},
 		{cluster.Standby, "work_mem is invalid", "it has won"},
 	} {
 		s := healthy()

@@ -142,7 +142,7 @@ func (s Snapshot) Reason() string {
 		if r.PromotionError != "" {
 			reason += "; the last promotion of " + n.Name + " has failed: " + cluster.OneLine(r.PromotionError)
 		}
-		if r.State == cluster.Rejoining || r.State == cluster.Failed {
+		if r.State == cluster.Rejoining || r.State == cluster.Failed || r.State == cluster.Fenced {
 			reason += "; " + n.Name + " cannot be elected in the state " + string(r.State)
 			if r.Settings.Problem != "" {
 				reason += ": " + cluster.OneLine(r.Settings.Problem)
