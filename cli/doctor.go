@@ -69,6 +69,9 @@ func examine(c *urfave.Context) []finding {
 	if err != nil {
 		return findings
 	}
+	if warning := mappedWarning(h); warning != "" {
+		findings = append(findings, finding{Result: string(health.Warning), Text: warning + "."})
+	}
 	if h.Record.Node.Name == "" {
 		err := membership.Preflight(c.Context, h)
 		findings = append(findings, outcome("this host can start or join a cluster", err)...)

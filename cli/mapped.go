@@ -1,0 +1,55 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/ignores"
+	"github.com/understudy-ha/understudy/node"
+)
+
+// mappedWarning is empty unless a program can write a synced file through mmap. Such writes raise
+// no event, so file-sync cannot know of them. Only root sees the mappings of all programs.
+func mappedWarning(h *node.Host) string {
+	if len(h.Config.Files) == 0 {
+		return ""
+	}
+	var synced []string
+	mapped := mappedFiles()
+	for _, f := range h.Config.Files {
+		patterns, _ := ignores.Parse(f.Path, f.Ignore) // none after an error, which file-sync reports
+		for _, path := range mapped {
+			if name, inside := strings.CutPrefix(path, filepath.Clean(f.Path)+"/"); inside && !patterns.Ignores(name, false) {
+				synced = append(synced, path)
+			}
+		}
+	}
+	if len(synced) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("a program has mapped %s into memory for writing, such as %q. A standby's copy can be old, unnoticed. "+
+		`See "Files that a program maps into memory" in docs/guides/files.md`, cluster.Plural(len(synced), "synced file"), synced[0])
+}
+
+// writableMapping matches a line of /proc/PID/maps for a mapping whose writes reach the file.
+var writableMapping = regexp.MustCompile(`(?m)^\S+ .w.s \S+ \S+ \S+ +(/.*)$`)
+
+// mappedFiles returns the files that any process can write through a mapping, sorted.
+func mappedFiles() (paths []string) {
+	all, _ := filepath.Glob("/proc/[0-9]*/maps")
+	for _, file := range all {
+		text, _ := os.ReadFile(file) // the process may have ended
+		for _, match := range writableMapping.FindAllStringSubmatch(string(text), -1) {
+			if !strings.HasSuffix(match[1], " (deleted)") {
+				paths = append(paths, match[1])
+			}
+		}
+	}
+	slices.Sort(paths)
+	return slices.Compact(paths)
+}
