@@ -61,7 +61,7 @@ func infoOf(c *x509.Certificate) Info {
 	return Info{c.Subject.CommonName, c.NotBefore, c.NotAfter, hexSum(c.Raw)}
 }
 
-// DamagedFile returns the first of CAFile, CertFile and KeyFile that a daemon could not load, or "".
+// DamagedFile returns the first of CAFile, CertFile and KeyFile that cannot be loaded, or "".
 func (d Dir) DamagedFile() string {
 	if _, err := d.cas(); err != nil {
 		return d.CAFile()

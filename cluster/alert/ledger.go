@@ -154,8 +154,8 @@ func (l *Ledger) AdvanceLocal(in Input) {
 	l.shrink()
 }
 
-// isForManagers reports whether in.Self is a witness or a runner that sends an alarm if no manager's
-// monitor runs: that no node is active, or that a manager's monitor stays down.
+// isForManagers reports whether in.Self is a witness or a runner that sends an alarm if no
+// manager's monitor runs: that no node is active, or that a manager's monitor stays down.
 func isForManagers(in Input, a health.Alarm) bool {
 	monitorDown := a.Kind == health.Daemon && !in.IsStale() && isManager(in.Node(a.Node)) &&
 		slices.Contains(in.Tracker.lastingCauses(a, nil), health.MonitorDown)
