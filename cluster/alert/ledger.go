@@ -143,7 +143,11 @@ func (l *Ledger) AdvanceLocal(in Input) {
 		}
 	}
 	for _, a := range l.Alarms() {
-		switch gone := in.Tracker.isGone(a); {
+		gone := in.Tracker.isGone(a)
+		if a.Kind == health.Daemon { // the manager's monitor sends the other causes
+			gone = in.Tracker.isKeyGone(causeKey(a, health.MonitorDown))
+		}
+		switch {
 		case gone && canJudgeLocally(in.Snapshot, a):
 			l.clear(in, a)
 		case !gone && slices.Contains(ownKinds, a.Kind) && in.Tracker.hasHadConsulFor(passOnAfter) && in.Tracker.hasLasted(a):

@@ -110,8 +110,10 @@ func (t *Tracker) hasLasted(a health.Alarm) bool {
 
 func (t *Tracker) hasHadConsulFor(d time.Duration) bool { return t.now.Sub(t.stale) >= d }
 
-func (t *Tracker) isGone(a health.Alarm) bool {
-	return t.now.Sub(t.began) >= clearAfter && t.now.Sub(t.seen[a.Key()].last) >= clearAfter
+func (t *Tracker) isGone(a health.Alarm) bool { return t.isKeyGone(a.Key()) }
+
+func (t *Tracker) isKeyGone(key string) bool {
+	return t.now.Sub(t.began) >= clearAfter && t.now.Sub(t.seen[key].last) >= clearAfter
 }
 
 // Sender returns the node that sends alerts, as far as this snapshot tells. It prefers a manager

@@ -41,4 +41,7 @@ func TestWitnessReportsThatNoManagerHasAMonitor(t *testing.T) {
 	expect(t, run(0, 300))
 	expect(t, run(2, 3))
 	expect(t, run(0, 300))
+	// That other alarm is the managers' business again when their monitors are back.
+	expect(t, run(2, 300), "RaiseAlarm+RaiseAlarm")
+	expect(t, run(0, 300), "ClearAlarm+ClearAlarm")
 }
