@@ -68,19 +68,20 @@ test: build vet ## all tests but the mutants and those of the e2e targets, and 2
 	if [ $$ended != 0 ]; then echo "what failed:"; packaging/failures $(BIN)/test.txt; fi; exit $$ended
 
 # The lab's machines install only the .deb.
-e2e e2e-jobs e2e-ipv6 e2e-upgrade: FORMATS := deb
+e2e e2e-long e2e-jobs e2e-ipv6 e2e-upgrade: FORMATS := deb
 
 e2e: build package ## the life of a cluster on whole machines, from git clone to purge, and the tutorial with Redmine (as root); RELEASE=trixie for Debian 13
 	@packaging/setup test
-	$(GO) test -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
+	$(GO) test -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs|TestAccidents)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
 e2e-admin: build ## an administrator's rare tasks: new keys, interrupted joins, teardown, snapshots, packages, Docker; slow tests of Consul's edits (as root)
 	@packaging/setup test admin
 	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./packaging ./registry ./services -run '^($(ADMIN_TESTS))$$'
 
-e2e-long: build ## the acceptance scenarios on a dev cluster, random failovers of file-sync, and a sparse file of 10 GB (as root)
+e2e-long: build package ## accidents on whole machines, the acceptance scenarios, random failovers of file-sync, and a sparse file of 10 GB (as root)
 	@packaging/setup test
+	$(GO) test -v -count=1 -timeout 20m ./test/hosts -run '^TestAccidents$$' -package $(DIST)/understudy_*.deb
 	$(GO) test -v -count=1 -timeout 20m -p 1 ./test/e2e ./filesync -run '^($(LONG_TESTS))$$'
 
 e2e-backups: build ## the package backup; backups through ten failovers, on S3, and with bad input (as root)

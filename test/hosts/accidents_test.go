@@ -10,9 +10,9 @@ import (
 	"github.com/understudy-ha/understudy/docs"
 )
 
-// testAccidents has the accidents that operators have, while a client writes. No acknowledged write
+// TestAccidents has the accidents that operators have, while a client writes. No acknowledged write
 // may be lost.
-func testAccidents(t *testing.T) {
+func TestAccidents(t *testing.T) {
 	h := newHosts(t, Options{Package: *prebuilt})
 	if h == nil {
 		return

@@ -15,23 +15,16 @@ import (
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
-var prebuilt = flag.String("package", "", "the result of 'make package'; TestHosts/guides builds an older version, and upgrades to this one")
+var prebuilt = flag.String("package", "", "the result of 'make package'; TestHosts builds an older version, and upgrades to this one")
 
 // busy keeps TestRedmine from running while TestHosts measures outages.
 var busy sync.RWMutex
 
-// TestHosts runs its parts in turn, beside TestRedmine, so at most two clusters run at once. The
-// guides come last, because they wait for the end of TestRedmine.
+// TestHosts covers the life of a cluster on lab machines, from git clone to purge. A user with sudo
+// follows the guides as written. In between, the hosts suffer faults while a client writes through
+// the load balancer.
 func TestHosts(t *testing.T) {
 	t.Parallel()
-	t.Run("accidents", testAccidents)
-	t.Run("guides", testGuides)
-}
-
-// testGuides covers the life of a cluster on lab machines, from git clone to purge. A user with
-// sudo follows the guides as written. In between, the hosts suffer faults while a client writes
-// through the load balancer.
-func testGuides(t *testing.T) {
 	ctx := t.Context()
 	h := newHosts(t, Options{Variables: "VERSION=0.0.1 FORMATS=deb"}) // the tests of packaging cover the .rpm
 	if h == nil {
