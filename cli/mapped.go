@@ -2,11 +2,11 @@ package cli
 
 import (
 	"fmt"
-	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/prometheus/procfs"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/ignores"
@@ -36,17 +36,14 @@ func mappedWarning(h *node.Host) string {
 		`See "Files that a program maps into memory" in docs/guides/files.md`, cluster.Plural(len(synced), "synced file"), synced[0])
 }
 
-// writableMapping matches a line of /proc/PID/maps for a mapping whose writes reach the file.
-var writableMapping = regexp.MustCompile(`(?m)^\S+ .w.s \S+ \S+ \S+ +(/.*)$`)
-
 // mappedFiles returns the files that any process can write through a mapping, sorted.
 func mappedFiles() (paths []string) {
-	all, _ := filepath.Glob("/proc/[0-9]*/maps")
-	for _, file := range all {
-		text, _ := os.ReadFile(file) // the process may have ended
-		for _, match := range writableMapping.FindAllStringSubmatch(string(text), -1) {
-			if !strings.HasSuffix(match[1], " (deleted)") {
-				paths = append(paths, match[1])
+	all, _ := procfs.AllProcs()
+	for _, p := range all {
+		mappings, _ := p.ProcMaps() // the process may have ended
+		for _, m := range mappings {
+			if m.Perms.Write && m.Perms.Shared && !strings.HasSuffix(m.Pathname, " (deleted)") {
+				paths = append(paths, m.Pathname)
 			}
 		}
 	}
