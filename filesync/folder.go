@@ -39,6 +39,7 @@ type folder struct {
 	applyingRole sync.Mutex // so that an earlier term never replaces a later one
 
 	lastSearch straySearch // only a session that opens uses it
+	silent     silentWrites
 
 	// writing is held from the check of a file, through its change, until the index has it.
 	writing sync.Mutex

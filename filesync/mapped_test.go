@@ -1,13 +1,19 @@
 package filesync
 
 import (
+	"context"
 	"encoding/binary"
+	"errors"
 	"os"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // Writes through a mapping raise no event. So the file is no longer as it was announced when the
@@ -41,4 +47,46 @@ func TestMappedFileBlocksNoWait(t *testing.T) {
 	})
 	b.run()
 	must(t, a.wait(30*time.Second, b))
+}
+
+func TestSilentWritesAreReported(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("index", "old")
+	a.write("log", "")
+	a.write("linked", "old")
+	must(t, os.Link(a.path("linked"), a.path("../link")))
+	a.sendTo(b)
+	st.change(func(v *cluster.View) {
+		v.Info = &cluster.Info{ID: v.Info.ID, Options: cluster.Options{"file_rescan_interval": "1s"}}
+	})
+
+	// A file that changes during every full scan is no reason to warn, if it raises events.
+	log, err := os.OpenFile(a.path("log"), os.O_WRONLY, 0)
+	must(t, err)
+	defer log.Close()
+	var writer sync.WaitGroup
+	defer writer.Wait()
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	writer.Go(func() {
+		for wait.Sleep(ctx, time.Millisecond) == nil {
+			_, _ = log.WriteString("a line\n")
+		}
+	})
+	must(t, os.WriteFile(a.path("../link"), []byte("new"), 0o644))
+
+	file, err := os.OpenFile(a.path("index"), os.O_RDWR, 0)
+	must(t, err)
+	mapped, err := unix.Mmap(int(file.Fd()), 0, 3, unix.PROT_WRITE, unix.MAP_SHARED)
+	must(t, errors.Join(err, file.Close()))
+	copy(mapped, "new")
+	const text = `a program on a writes 1 file without an event, such as "/data/index"`
+	st.recorded(t, text)
+	has(t, "linked", "new", b)
+	if r := a.report(); !strings.Contains(strings.Join(r.Warnings, ""), text) || r.Problem != "" {
+		t.Errorf("a must warn, and do no more: %+v", r)
+	}
+
+	must(t, unix.Munmap(mapped))
+	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
 }

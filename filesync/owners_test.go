@@ -54,7 +54,8 @@ func (s *testNode) hasOwner(name, want string) {
 
 func (s *testNode) fullScan() {
 	session, _ := s.engine.folders[0].state()
-	must(s.t, session.rescan())
+	_, err := session.rescan()
+	must(s.t, err)
 }
 
 // annasFiles returns a pair in which only a knows anna. On b, her number is that of bob.

@@ -104,7 +104,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 	r.OldCopy = e.oldCopyMessage(role)
 	conditions := append(folders.held, e.damageConditions()...)
 	for _, f := range e.folders {
-		conditions = slices.Concat(conditions, f.strayConditions(), f.patternConditions())
+		conditions = slices.Concat(conditions, f.strayConditions(), f.silentConditions(), f.patternConditions())
 	}
 	if unmerged := e.unmerged(role, peers); r.Sending {
 		conditions = append(conditions, unmerged...)

@@ -33,6 +33,7 @@ type scan struct {
 	again    map[string]scanFlags // names whose entry changed under the scan
 	retries  map[string]int       // how often a file changed under the scan
 	forLarge map[string]scanFlags // names for the queue of large files
+	written  []string             // see wasWritten
 }
 
 // finding is a name that differs from its entry.
@@ -133,21 +134,23 @@ func (s *session) rescanRegularly() error {
 		if time.Since(last) < s.engine.role.get().options.Duration("file_rescan_interval") {
 			return nil
 		}
-		err := s.rescan()
+		err := s.rescanForSilentWrites()
 		last = time.Now()
 		return err
 	})
 }
 
 // rescan finds the changes that the kernel does not report, such as writes through a hard link.
-func (s *session) rescan() error {
+// It returns the files that were written in place.
+func (s *session) rescan() (written []string, err error) {
 	if err := s.flush(s.ctx); err != nil { // or both scans would hash the same new files
-		return err
+		return nil, err
 	}
-	if err := (&scan{session: s}).run(map[string]scanFlags{".": deep}); err != nil {
-		return err
+	full := scan{session: s}
+	if err := full.run(map[string]scanFlags{".": deep}); err != nil {
+		return nil, err
 	}
-	return s.repairOwners()
+	return full.written, s.repairOwners()
 }
 
 // run scans the names. An error means that the whole folder fails; errors of single names go to
@@ -260,6 +263,9 @@ func (s *scan) list(name string) ([]string, error) {
 
 // examine reads the content of a name, and adds it to the batch if it has changed.
 func (s *scan) examine(f finding) error {
+	if wasWritten(f.old, f.info) {
+		s.written = append(s.written, f.name)
+	}
 	if f.stamp == 0 || !f.info.Mode.IsRegular() {
 		return s.addIfChanged(f, nil)
 	}

@@ -121,7 +121,10 @@ func (s *session) open() (err error) {
 	if err := s.loadIndex(); err != nil {
 		return err
 	}
-	s.watcher = newWatcher(s.patterns.Ignores, s.small.addAll)
+	s.watcher = newWatcher(s.patterns.Ignores, func(names map[string]scanFlags) {
+		s.silent.noteEvents(names)
+		s.small.addAll(names)
+	})
 	return nil
 }
 

@@ -245,7 +245,8 @@ func (s *session) followTerms() error {
 		if term.Serving || term.ID != state.Seen || !replaced {
 			lastActive = time.Now()
 		} else if term.ID != state.Closed && time.Since(lastActive) > opts.LateWrites {
-			if err := errors.Join(s.rescan(), s.flush(s.ctx)); err != nil {
+			_, err := s.rescan()
+			if err = errors.Join(err, s.flush(s.ctx)); err != nil {
 				return err
 			}
 			state.Closed = term.ID
