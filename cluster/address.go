@@ -55,6 +55,17 @@ type AddressReport struct {
 	ByCommand Tri `json:"by_command,omitempty"`
 }
 
+// Lacks says why clients could not reach this node as they reach the other one, or returns "".
+func (r AddressReport) Lacks(other AddressReport) string {
+	switch {
+	case r.Address == "" && other.Address != "":
+		return fmt.Sprintf("its understudy.yaml lacks 'address: %s'", other.Address)
+	case r.ByCommand == No && other.ByCommand == Yes:
+		return "its address-keeper runs without address_command"
+	}
+	return ""
+}
+
 // Changes describes how the report of a node differs from an earlier one.
 func (r AddressReport) Changes(node string, before AddressReport) (messages []string) {
 	switch {

@@ -72,7 +72,7 @@ func (w *silentWrites) names(counts func(name string) bool) []string {
 	return slices.Sorted(maps.Keys(w.found))
 }
 
-// rescanForSilentWrites is rescan, and notes which of the writes that it finds have raised no event.
+// rescanForSilentWrites is rescan, and notes the writes that have raised no event.
 func (s *session) rescanForSilentWrites() error {
 	s.silent.beginScan()
 	written, err := s.rescan()

@@ -72,9 +72,7 @@ func (h *Handler) Report(ctx context.Context) cluster.Report {
 	watch := h.view.status()
 	view := watch.View
 	r.Files, r.Config, r.ConsulOutdated = h.Files(), h.configStatus(), watch.Restored
-	if h.Address != nil {
-		r.Address = h.Address()
-	}
+	r.Address = h.addressReport()
 	r.Undecided, r.ProgressIn = h.elector.whyUndecided(view), h.progress.epoch(view.Options(h.Node))
 	r.PromotionError = h.promoter.whyFailed()
 	r.NotReady = cmp.Or(h.eligibility.notReadyReason(), h.units.problemOutsideMaintenance(h.AlwaysUnits))

@@ -75,7 +75,7 @@ func (e *eligibility) warning() string {
 	if e.Files().Broken {
 		return "one of its folders fails"
 	}
-	if e.Address != nil && e.Address().Problem != "" {
+	if e.addressReport().Problem != "" {
 		return "it has a problem with the address"
 	}
 	e.mu.Lock()

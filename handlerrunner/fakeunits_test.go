@@ -172,3 +172,8 @@ func (*fakeUnits) Dependencies(context.Context, string) (after, parts []string, 
 func (u *fakeUnits) Owns(_ context.Context, _ string, pid int) (cluster.Tri, error) {
 	return cluster.TriOf(pid == unitPID), nil
 }
+
+// setAddress gives the host the cluster's address in its understudy.yaml.
+func (h *host) setAddress(byCommand bool) {
+	h.address = cluster.AddressReport{Address: "10.0.0.50", ByCommand: cluster.TriOf(byCommand)}
+}

@@ -169,5 +169,8 @@ func (h *handOver) worseThanHere(r cluster.Report) string {
 			return fmt.Sprintf("its unit %s does not run", u.Name)
 		}
 	}
+	if why := r.Address.Lacks(h.addressReport()); why != "" {
+		return why
+	}
 	return r.Checks.Without(h.Services().Checks.NotPassing()).Problem()
 }

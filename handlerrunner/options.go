@@ -56,6 +56,13 @@ func (o *Options) configStatus() []cluster.ConfigStatus {
 	return o.Config()
 }
 
+func (o *Options) addressReport() cluster.AddressReport {
+	if o.Address == nil {
+		return cluster.AddressReport{}
+	}
+	return o.Address()
+}
+
 // otherManagers returns the nodes that may become standbys of this one.
 func (o *Options) otherManagers(view cluster.View) []string {
 	return without(view.Managers(), o.Node)

@@ -237,6 +237,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"repair-units":     func(_ *world, h *host, _ []string) error { clear(h.units.stuck); return nil },
 	"stall-driver":     func(_ *world, h *host, _ []string) error { h.stalled.Store(true); return nil },
 	"other-libc":       func(_ *world, h *host, _ []string) error { h.pg.collations = "collations differ"; return nil },
+	"address":          func(_ *world, h *host, args []string) error { h.setAddress(len(args) > 0); return nil },
 	"replay-takes": func(_ *world, h *host, args []string) error {
 		d, err := time.ParseDuration(args[0])
 		h.pg.lagBy(d)

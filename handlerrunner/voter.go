@@ -76,7 +76,8 @@ func (v *voter) detach(ctx context.Context, epoch cluster.Epoch, leaderIndex uin
 	db, state := v.db.cached(), v.state.get()
 	a := election.Answer{Node: v.Node, Epoch: promised, SystemID: db.SystemID, Partition: state.Minority}
 	if a.Partition == nil { // a minority's answer is also its claim, in which older nodes refuse these fields
-		a.Unreplayed, a.StaleFiles = db.Lag, v.eligibility.staleFiles()
+		address := v.addressReport()
+		a.Unreplayed, a.StaleFiles, a.Address = db.Lag, v.eligibility.staleFiles(), &address
 	}
 	a.Files, a.Lacks = v.Files().ForElection()
 	at, err := v.Postgres.Detach(ctx)

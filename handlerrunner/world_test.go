@@ -89,7 +89,8 @@ type host struct {
 	clockOffset time.Duration // how far its clock is ahead; applies to commits only in simulations
 	lag         time.Duration // how late it sees a change in Consul
 
-	noWatcher        bool          // consul-watcher is down
+	noWatcher        bool // consul-watcher is down
+	address          cluster.AddressReport
 	leaderUnitHangs  bool          // it ends only when it is killed
 	noLastWriteUntil time.Time     // until then its PostgreSQL cannot report its last commit
 	lastWriteTakes   time.Duration // to search its WAL for that commit
@@ -296,6 +297,7 @@ func (h *host) start() {
 		WaitFiles: h.waitFiles,
 		Files:     h.files, HasFolders: true,
 		Failing:  h.failing,
+		Address:  func() cluster.AddressReport { return h.address },
 		Storage:  func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
 		Services: func() cluster.ServicesReport { return h.services(handler) },
 		Hold:     h.hold,

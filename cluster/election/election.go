@@ -34,6 +34,8 @@ type Answer struct {
 	Unreplayed int64 `json:"unreplayed,omitempty"`
 	// StaleFiles says why the node does not get new files. It weighs less than a warning.
 	StaleFiles string `json:"stale_files,omitempty"`
+	// Address is nil if the node does not say whether it has the cluster's address.
+	Address *cluster.AddressReport `json:"address,omitempty"`
 
 	// PromotedIn is the epoch of the promotion that created the node's timeline. It is zero once
 	// that promotion is known to have opened to clients.
@@ -162,6 +164,7 @@ func choose(b Ballot) Outcome {
 	for _, avoid := range []struct{ staleFiles, longReplay bool }{{true, true}, {true, false}, {false, true}, {false, false}} {
 		strict.Answers = slices.Clone(b.Answers)
 		for i, a := range b.Answers {
+			a.Warning = cmp.Or(a.Warning, b.addressWarning(a))
 			if avoid.staleFiles {
 				a.Warning = cmp.Or(a.Warning, a.StaleFiles)
 			}
