@@ -41,8 +41,8 @@ package: ## a .deb and a .rpm with all that a host needs beside PostgreSQL, Cons
 
 # The packages whose tests are fast and need no server, except for the tests in SLOW.
 FAST := api certs checkrunner cli/... cluster/... cmd/... configsync docs drill filesync/folders \
-	filesync/replica filesync/tree filesync/versions membership monitor/... node/config \
-	node/statefile pgrepl/divergence
+	filesync/ignores filesync/replica filesync/tree filesync/versions internal/logs internal/wait \
+	membership monitor/... node/config node/statefile pgrepl/divergence
 SLOW := TestDeathOfTheDatabase|TestHosts|TestLoadBalancerIsQuick|TestTour|TestSimulation.*
 
 check: vet ## run before a commit: vet, the fast unit tests, the scenarios, 200 seeds, and a report of long lines
