@@ -1,6 +1,6 @@
 // Package filesync keeps the folders of all members equal. Only it and its subpackages import
 // Syncthing, for the Block Exchange Protocol, version vectors, block hashes and ignore patterns.
-// Package replica makes every decision; this package observes and acts.
+// Package replica decides what happens to each file; this package observes and acts.
 //
 // The way of a file:
 //
@@ -13,6 +13,12 @@
 //
 // A removal takes the same way. replica/removals.go decides whether it may be announced, and
 // replica/order.go when a peer may apply it.
+//
+// Whether a change counts depends on who made it, and on which disk:
+//
+//	author.go   decides whether the application made a change; terms.go knows when it could write
+//	marker.go   notices a missing disk or an old copy; oldcopy.go follows such a copy's catch-up
+//	disks.go    keeps the index of a replaced disk; strays.go lists the files on a wrong disk
 //
 // All managers are connected to each other all the time. A change of the active node therefore
 // needs no scan and no new connection. docs/guides/files.md describes the behavior for operators.

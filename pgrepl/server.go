@@ -16,10 +16,15 @@
 //	prepare.go     sets a server up; conf.go has its settings, roles.go its roles
 //	preflight.go   what a server must be like before that; release.go undoes the set-up
 //	reload.go      changes settings; shared.go has those of all managers, limits.go raises limits
+//	overrides.go   finds the operator's settings that override ours
 //	hba.go         who may connect; rules.go keeps the operator's rules, managers.go who replicates
+//	               certificates.go installs the certificates; reauthenticate.go ends old sessions
 //	connect.go     understudy's own sessions; private.go starts a server that only we can reach
 //	observe.go     the Monitor; control.go reads the control data and the timeline history
+//	probe.go       the storage check's write; logins.go notices a server that admits no session
+//	               compatibility.go finds other collation versions and missing extensions
 //	standby.go     follows, detaches and promotes; slots.go keeps the replication slots
+//	walroom.go     drops unused slots before they fill the disk
 //	stall.go       a standby that cannot finish its start; damaged.go one with damaged WAL
 //	torn.go        WAL that ends within a record; partialfork.go WAL that ends before a fork
 //	timelines.go   skips timeline numbers, so that two partitions do not use the same one
@@ -28,6 +33,8 @@
 //	datadir.go     finds and stops the server's process
 //	marks.go       the files beside the data directory; starts.go notices an outdated directory
 //	divergence.go  keeps diverged writes, and export.go exports them; divergence/ stores them
+//	walscan.go     reads WAL with pg_waldump; committimes.go says when data last changed
+//	files.go       runs programs and writes files as PostgreSQL's user
 //	backups.go     what backups need; recovery.go and scratch.go restore into a scratch server
 //	archive.go     runs the operator's archive_command before a rewind; backups do not use it
 //	jobs.go        the role and schema of the job queue; drill.go those of a failover drill
