@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
@@ -47,21 +46,12 @@ func (b Backend) backupSession(w http.ResponseWriter, r *http.Request) {
 
 // spliceWhileMember is like Splice, but also returns once the caller of r would be refused.
 func (b Backend) spliceWhileMember(r *http.Request, conn, session io.ReadWriter) {
-	ended := make(chan struct{})
+	ctx, end := b.whileMember(context.WithoutCancel(r.Context()), r.TLS)
 	go func() {
-		defer close(ended)
+		defer end()
 		Splice(conn, session)
 	}()
-	for tick := time.Tick(time.Second); ; {
-		select {
-		case <-ended:
-			return
-		case <-tick:
-		}
-		if refused, _ := b.refusal(r.TLS); refused != nil {
-			return
-		}
-	}
+	<-ctx.Done()
 }
 
 // Splice copies in both directions until one of them ends. The caller then closes both streams.

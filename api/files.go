@@ -113,12 +113,15 @@ func serveRestore(w http.ResponseWriter, r *http.Request, f Files) error {
 }
 
 // waitFiles forwards a wait to file-sync. A witness needs it for set-active and nodes wait, but
-// does not learn why it failed, because the error may name files.
+// does not learn why it failed, because the error may name files. The caller chooses the timeout,
+// so the wait also ends with its membership.
 func (b Backend) waitFiles(w http.ResponseWriter, r *http.Request) {
 	if !b.Caller(r.TLS).Kind.RunsApplication() {
 		w = &withoutReason{ResponseWriter: w}
 	}
-	b.Files.ServeHTTP(w, r)
+	ctx, cancel := b.whileMember(r.Context(), r.TLS)
+	defer cancel()
+	b.Files.ServeHTTP(w, r.WithContext(ctx))
 }
 
 // withoutReason replaces the body of a failed wait.
@@ -164,7 +167,7 @@ func (c *Client) Forward(daemon string) http.Handler {
 		Transport: c.http.Transport,
 		Rewrite:   func(r *httputil.ProxyRequest) { r.Out.URL.Scheme, r.Out.URL.Host = "https", daemon },
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
-			if refused, ok := errors.AsType[*Error](err); ok { // from a memberBody
+			if refused, ok := errors.AsType[*Error](err); ok { // from a memberBody, or from whileMember
 				fail(w, refused)
 				return
 			}

@@ -6,8 +6,10 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // refusal returns why the caller on a connection is not a current member, or nil. The certificate
@@ -63,6 +65,20 @@ func (m *memberBody) Read(p []byte) (n int, err error) {
 		n, m.err = 0, refused
 	}
 	return n, m.err
+}
+
+// whileMember returns a context that ends within a second after the caller on a connection would be
+// refused. The cause is then an *Error.
+func (b Backend) whileMember(ctx context.Context, c *tls.ConnectionState) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	go func() {
+		for wait.Sleep(ctx, time.Second) == nil {
+			if refused, _ := b.refusal(c); refused != nil {
+				cancel(refused)
+			}
+		}
+	}()
+	return ctx, func() { cancel(nil) }
 }
 
 // roundTrip sends a request, and repeats it if the server no longer trusts the connection's CA. The

@@ -2,10 +2,12 @@ package api_test
 
 import (
 	"bufio"
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -14,6 +16,7 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
@@ -208,4 +211,62 @@ func forwardToReader(t *testing.T) http.Handler {
 	t.Cleanup(func() { l.Close() })
 	go http.Serve(l, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) }))
 	return api.NewSocketClient(socket).Forward("file-sync")
+}
+
+// stuck is a file-sync whose waits end only with their context, or with release.
+type stuck struct {
+	api.Files
+	began, release chan struct{}
+}
+
+func (s stuck) Wait(ctx context.Context, _ cluster.FilesWait) error {
+	s.began <- struct{}{}
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-s.release:
+		return nil
+	}
+}
+
+// The caller chooses the timeout. A wait costs file-sync time with each change, and its error names
+// the files that are missing at its end.
+func TestAWaitEndsWithTheMembership(t *testing.T) {
+	for name, meanwhile := range map[string]func(*service, *testing.T){"removal": (*service).remove, "new CA": (*service).replaceCA} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s, files := serve(t, active(), admitter{}), stuck{began: make(chan struct{}, 1)}
+			s.files = forwardToFiles(t, files)
+			stolen, err := s.dirs["n2"].Pair()
+			check(t, err)
+			thief := api.NewClient(&tls.Config{Certificates: []tls.Certificate{stolen}, InsecureSkipVerify: true})
+			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			defer cancel()
+			result := make(chan error, 1)
+			go func() { result <- thief.WaitFiles(ctx, s.self, cluster.FilesWait{Count: 1}) }()
+			<-files.began
+			meanwhile(s, t)
+			if err := <-result; err == nil || errors.Is(err, context.DeadlineExceeded) {
+				t.Errorf("the wait has run until its timeout: %v", err)
+			}
+		})
+	}
+}
+
+func TestAMembersWaitOutlastsANewCA(t *testing.T) {
+	s, files := serve(t, active(), admitter{}), stuck{began: make(chan struct{}, 1), release: make(chan struct{})}
+	s.files = forwardToFiles(t, files)
+	member, result := clientOf(t, s.dirs["n2"]), make(chan error, 1)
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	go func() { result <- member.WaitFiles(ctx, s.self, cluster.FilesWait{Count: 1}) }()
+	<-files.began
+	s.replaceCA(t)
+	select {
+	case <-files.began: // on a new connection
+		close(files.release)
+		check(t, <-result)
+	case err := <-result:
+		t.Fatalf("the wait has ended: %v", err)
+	}
 }
