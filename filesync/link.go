@@ -296,7 +296,11 @@ func (l *link) Request(_ protocol.Connection, r *protocol.Request) (protocol.Req
 	if err != nil || f == nil || f.entry(name).State != replica.Present || r.Size < 0 || r.Size > protocol.MaxBlockSize {
 		return nil, protocol.ErrNoSuchFile
 	}
-	l.serving <- struct{}{}
+	select {
+	case l.serving <- struct{}{}:
+	case <-l.ended: // any number of requests may wait here
+		return nil, protocol.ErrClosed
+	}
 	answer := response{serving: l.serving}
 	if data, ok := l.engine.hot.Get(string(r.Hash)); ok {
 		answer.data = data

@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"crypto/tls"
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -74,4 +75,30 @@ func TestARunnerCannotOutlastItsRemoval(t *testing.T) {
 	time.Sleep(100 * time.Millisecond) // for a to read it
 	st.change(func(v *cluster.View) { delete(v.Nodes, "runner") })
 	eventually(t, "a has dropped the runner", func() bool { return len(a.engine.network.all()) == 0 })
+}
+
+// A runner can send any number of requests, and read no answer. Each of them would make the manager
+// read and hash up to 16 MiB once the connection has ended.
+func TestARunnersRequestsEndWithItsRemoval(t *testing.T) {
+	st, s := newTestNodes(t, "a", "runner")
+	a, runner := s[0], s[1]
+	st.activate("a", 1)
+	a.run()
+	runner.run()
+	a.write("video", "data")
+	a.sendTo(runner)
+	l := a.engine.network.all()["runner"].link.Load()
+	for range serveParallel { // answers that the runner does not read
+		l.serving <- struct{}{}
+	}
+	result := make(chan error, 1)
+	go func() {
+		_, err := l.Request(nil, &protocol.Request{Folder: "data", Name: "video", Size: 4})
+		result <- err
+	}()
+	st.change(func(v *cluster.View) { delete(v.Nodes, "runner") })
+	eventually(t, "a has dropped the request", func() bool { return len(result) > 0 })
+	if err := <-result; !errors.Is(err, protocol.ErrClosed) {
+		t.Errorf("got %v, want %v", err, protocol.ErrClosed)
+	}
 }
