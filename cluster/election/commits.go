@@ -11,8 +11,8 @@ import (
 
 // holdsAllCommits reports whether one of the nodes holds every acknowledged commit. The elected
 // node is enough by itself until it publishes a sync set: its election ensured that it has every
-// commit, and no commit is acknowledged in the meantime. The last active node proves nothing if its
-// disk has gone back in time.
+// commit, and no commit is acknowledged in the meantime. So is a node that has all of its WAL. The
+// last active node proves nothing if its disk has gone back in time.
 func (b Ballot) holdsAllCommits(nodes []string) bool {
 	for _, a := range b.Answers {
 		if a.Node == b.View.Sync.Active && b.isBelowFloor(a) {
@@ -20,7 +20,15 @@ func (b Ballot) holdsAllCommits(nodes []string) bool {
 		}
 	}
 	return b.View.Sync.Enough(nodes) && !b.allMissedFloor(nodes) || slices.ContainsFunc(nodes, b.isNewlyElected) ||
-		slices.ContainsFunc(b.Answers, func(a Answer) bool { return slices.Contains(nodes, a.Node) && b.hasKeptMinority(a) })
+		slices.ContainsFunc(b.Answers, func(a Answer) bool {
+			return slices.Contains(nodes, a.Node) && (b.hasKeptMinority(a) || b.followedNewlyElected(a))
+		})
+}
+
+// followedNewlyElected reports whether a node has reached the timeline of a winner that has
+// published no sync set yet. A minority's timeline has a higher number even if it has not.
+func (b Ballot) followedNewlyElected(a Answer) bool {
+	return a.Partition == nil && a.PromotedIn == b.View.Elected.Epoch && a.PromotedIn > b.View.Sync.Epoch
 }
 
 // keptMinority returns the minority's database that has won since a node was last active, or nil.

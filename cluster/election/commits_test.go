@@ -106,3 +106,30 @@ func TestFollowerOfALostMinority(t *testing.T) {
 		}
 	}
 }
+
+// a was active. b has won the next election, and has died before it opened. Only c answers.
+func TestFollowerOfALostWinner(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(b *Ballot, a *Answer)
+		winner string
+	}{
+		"it has reached b's timeline": {func(*Ballot, *Answer) {}, "c"},
+		"it has not":                  {func(_ *Ballot, a *Answer) { *a = answerAt("c", 100) }, ""},
+		"it has served a minority, perhaps from an earlier timeline": {func(_ *Ballot, a *Answer) {
+			a.Partition = &cluster.Partition{Active: "c", Epoch: 5, Fork: wal.Position{Timeline: 1, LSN: 100}}
+		}, ""},
+		"b has published its sync set": {func(b *Ballot, _ *Answer) {
+			b.View.Sync = cluster.SyncSet{Epoch: 5, Active: "b", Members: []string{"a", "c"}, K: 1}
+		}, ""},
+	} {
+		b := healthyTrio()
+		b.View.Elected.Node, b.View.Sync.Epoch = "b", 4
+		a := answerAt("c", 200)
+		a.Position.Timeline, a.History, a.PromotedIn = 2, wal.History{{Timeline: 1, LSN: 150}}, 5
+		c.change(&b, &a)
+		b.Answers = []Answer{a}
+		if out := Elect(b); out.Winner != c.winner {
+			t.Errorf("%s: got the winner %q, because %s; want %q", name, out.Winner, out.Reason, c.winner)
+		}
+	}
+}
