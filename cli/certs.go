@@ -276,6 +276,11 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 		return err
 	}
 	defer pg.Close()
+	if extended, err := h.Certs.ExtendExpiredCA(); err != nil {
+		return fmt.Errorf("renew the certificate of %s: %w", h.Record.Node.Name, err)
+	} else if extended {
+		fmt.Fprintln(out(c), "The CA had expired, and is valid again with the same key. When all members are back, run 'understudy certs rotate --ca'.")
+	}
 	uses := []func(context.Context) error{membership.CertifyPostgres(h, pg.Access), membership.RestartConsul(h), membership.RegisterKey(h)}
 	now, err := membership.Renewal{Host: h, Uses: uses}.Renew(ctx)
 	if err != nil {

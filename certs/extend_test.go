@@ -1,0 +1,45 @@
+package certs
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+	"time"
+)
+
+// Managers that cannot reach each other recover from an expired CA, and can then replace it.
+func TestExtendExpiredCA(t *testing.T) {
+	alpha := Dir(t.TempDir())
+	must(t, alpha.newCA("c1", time.Now().Add(-lifeOfCA-time.Hour)))
+	beta := alpha.copyOf(t)
+	var extended [][]byte
+	for _, d := range []Dir{alpha, beta} {
+		if _, err := d.Succession("c1"); err == nil || !strings.Contains(err.Error(), "certs rotate --offline") {
+			t.Fatalf("got %v, want an error with the remedy", err)
+		}
+		for _, want := range []bool{true, false} {
+			if did, err := d.ExtendExpiredCA(); did != want || err != nil {
+				t.Fatalf("got %v, %v, want %v", did, err, want)
+			}
+		}
+		ca, err := d.CA()
+		must(t, err)
+		extended = append(extended, ca)
+	}
+	if !bytes.Equal(extended[0], extended[1]) {
+		t.Error("the managers have different certificates of the CA")
+	}
+	must(t, reissue(t, alpha, beta, "beta", "10.0.0.2"))
+	next, err := alpha.Succession("c1")
+	must(t, err)
+	must(t, beta.Trust(append(next.Old, next.New...), next.Key))
+}
+
+// An extension by a clock that is far ahead leaves a CA that is valid at the right time too.
+func TestExtendCAWithWrongClock(t *testing.T) {
+	d := newCA(t)
+	if did, err := d.extendExpiredCA(time.Now().Add(lifeOfCA + time.Hour)); !did || err != nil {
+		t.Fatal(did, err)
+	}
+	must(t, reissue(t, d, d, "alpha", "10.0.0.1"))
+}
