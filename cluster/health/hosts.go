@@ -63,7 +63,11 @@ func (j *judge) host(n Node) {
 			"understudy.yaml on %s %s, so the daemons would not work after a restart", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
 	}
 	j.disks(n)
-	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, "Run 'understudy certs rotate'.")
+	renew := "Run 'understudy certs rotate'."
+	if v.CertExpires.Equal(v.CAExpires) { // no certificate outlasts its CA
+		renew = rotateCA
+	}
+	j.expiry(n.Name, "the certificate of "+n.Name, v.CertExpires, renew)
 	if v.UnreadableKey != "" {
 		j.add(Certificate, n.Name, Warning, `See "Repair the permissions of the keys" in docs/guides/certificates.md.`,
 			"Consul or handler-runner cannot read cluster-ssl/%s on %s, and could not start again", v.UnreadableKey, n.Name).addCauses("unreadable")
@@ -77,9 +81,11 @@ func (j *judge) host(n Node) {
 			"Consul or PostgreSQL on %s has not taken the renewed certificate, and the former one will expire", n.Name).addCauses("renewal")
 	}
 	if n.Kind == cluster.Manager {
-		j.expiry("", "the cluster's CA", v.CAExpires, "Run 'understudy certs rotate --ca'.")
+		j.expiry("", "the cluster's CA", v.CAExpires, rotateCA)
 	}
 }
+
+const rotateCA = "Run 'understudy certs rotate --ca' on a manager."
 
 // disks is critical only for the active node. Only the database's disk causes a failover. For any
 // other, an operator must act. A full disk has the cause of a low one too, so the alarm is not sent
