@@ -23,6 +23,7 @@ import (
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // Roots are the paths that a backup covers: the synced folders, and the paths under config:.
@@ -93,7 +94,7 @@ func withCurrentRoots(h *node.Host) (*node.Host, error) {
 func (r Roots) WithHostConfig(h *node.Host) Roots {
 	r.paths = maps.Clone(r.paths)
 	conf := h.Config.Postgres.ConfigFile
-	for _, file := range []string{h.Layout.Config, conf, filepath.Join(filepath.Dir(conf), "pg_hba.conf")} {
+	for _, file := range []string{h.Layout.Config, conf, filepath.Join(filepath.Dir(conf), "pg_hba.conf"), pgrepl.SharedFile(conf)} {
 		r.paths[h.Layout.FilePath(file)] = nil
 	}
 	return r
@@ -148,8 +149,9 @@ func (r Roots) Covers(p cluster.FilePath, isDir bool) bool {
 // and the files of WithHostConfig.
 func (r Roots) Outside(files []cluster.FileVersion) []cluster.FileVersion {
 	roots := slices.Collect(maps.Keys(r.paths))
+	hostConfig := []string{"understudy.yaml", "postgresql.conf", "pg_hba.conf", filepath.Base(pgrepl.SharedFile(""))}
 	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool {
-		return f.Mode.IsDir() || slices.Contains([]string{"understudy.yaml", "postgresql.conf", "pg_hba.conf"}, path.Base(string(f.Path))) ||
+		return f.Mode.IsDir() || slices.Contains(hostConfig, path.Base(string(f.Path))) ||
 			slices.ContainsFunc(roots, func(root cluster.FilePath) bool { return root.Contains(f.Path) })
 	})
 }

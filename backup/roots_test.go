@@ -12,6 +12,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // The operator adds a folder and a path under config:, and does not restart backup-runner.
@@ -40,6 +41,24 @@ func TestBackupHasPathsThatWereAddedLater(t *testing.T) {
 		if !slices.ContainsFunc(saved, func(f cluster.FileVersion) bool { return f.Path == p }) {
 			t.Errorf("the backup lacks %s", p)
 		}
+	}
+}
+
+// Consul is lost with the hosts, so only the backup can tell what 'postgres set' had set.
+func TestBackupHasTheSettingsOfTheCluster(t *testing.T) {
+	t.Parallel()
+	h := &node.Host{Layout: config.Paths(t.TempDir())}
+	h.Config.Postgres.ConfigFile = filepath.Join(h.Layout.Root, "etc/postgresql/postgresql.conf")
+	file := pgrepl.SharedFile(h.Config.Postgres.ConfigFile)
+	must(t, errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte("timezone = 'Europe/Berlin'\n"), 0o644)))
+	roots, err := RootsOf(h)
+	must(t, err)
+	saved, err := roots.WithHostConfig(h).Walk()
+	if must(t, err); len(saved) != 1 || saved[0].Path != h.Layout.FilePath(file) {
+		t.Errorf("the backup has %v, want %s", saved, file)
+	}
+	if got := slices.Concat(roots.Of(saved), roots.Outside(saved)); len(got) > 0 {
+		t.Errorf("a restore would install %v, or warn of it", got)
 	}
 }
 

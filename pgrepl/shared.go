@@ -22,6 +22,9 @@ import (
 // limitsFile.
 func (c *Config) sharedFile() string { return filepath.Join(c.confDir(), "understudy.every-node.conf") }
 
+// SharedFile returns the file with the cluster's settings, for the configuration in configFile.
+func SharedFile(configFile string) string { return (&Config{ConfigFile: configFile}).sharedFile() }
+
 func sharedLine(name, value string) string { return name + " = " + confQuote(value) + "\n" }
 
 // Only settings for tuning and logging may be shared. Whoever can write to Consul must not be able
