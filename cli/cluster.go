@@ -70,7 +70,7 @@ func startCommand() *urfave.Command {
 			if err := membership.Start(ctx, h, r, newProgress(c).Step); err != nil {
 				return withNextStep(err, "start", h)
 			}
-			printWarnings(out(c), walRoomWarning(ctx, h), mappedWarning(h))
+			printWarnings(out(c), walRoomWarning(ctx, h), unloggedWarning(ctx, h), mappedWarning(h))
 			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\n"+
 				"Next, run 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on each other host.\n",
 				h.Record.Node.Name, h.Record.Info.ID, h.Record.Node.Address)
@@ -167,6 +167,26 @@ func printWarnings(w io.Writer, warnings ...string) {
 // walRoomWarning is empty unless this host's disk is known to be too small for the WAL that
 // PostgreSQL may keep. Only root and PostgreSQL's user can find that out.
 func walRoomWarning(ctx context.Context, h *node.Host) string {
+	return postgresWarning(ctx, h, func(ctx context.Context, pg *pgrepl.Server) string {
+		warning, _ := pg.Settings.CheckRoomForWAL(ctx)
+		return warning
+	})
+}
+
+// unloggedWarning is empty unless the application is known to have UNLOGGED tables. 'cluster start'
+// refuses only those that have rows at that time.
+func unloggedWarning(ctx context.Context, h *node.Host) string {
+	return postgresWarning(ctx, h, func(ctx context.Context, pg *pgrepl.Server) string {
+		if !pg.Setup.HasUnlogged(ctx, h.Config.JobsDatabase) {
+			return ""
+		}
+		return "the database has UNLOGGED tables: every failover and hand-over empties them, and backups lack their rows. " +
+			`Unless they are caches, make them LOGGED; see "UNLOGGED tables" in docs/guides/join.md`
+	})
+}
+
+// postgresWarning returns the result of check, or "" if this host has no database or check hangs.
+func postgresWarning(ctx context.Context, h *node.Host, check func(context.Context, *pgrepl.Server) string) string {
 	if !h.Record.Node.Kind.HasDatabase() {
 		return ""
 	}
@@ -179,8 +199,7 @@ func walRoomWarning(ctx context.Context, h *node.Host) string {
 	done := make(chan string, 1)
 	go func() { // doctor must also answer if the disk hangs
 		defer pg.Close()
-		warning, _ := pg.Settings.CheckRoomForWAL(ctx)
-		done <- warning
+		done <- check(ctx, pg)
 	}()
 	select {
 	case warning := <-done:

@@ -89,8 +89,10 @@ func examine(c *urfave.Context) []finding {
 		findings = append(findings, outcome("systemd does not start the application by itself", membership.CheckUnits(c.Context, h))...)
 		findings = append(findings, checkDependencies(c.Context, h)...)
 		findings = append(findings, judgeLandlock(h, command.HasLandlock())...)
-		if warning := walRoomWarning(c.Context, h); warning != "" {
-			findings = append(findings, finding{Result: "advice", Text: warning + "."})
+		for _, warning := range []string{walRoomWarning(c.Context, h), unloggedWarning(c.Context, h)} {
+			if warning != "" {
+				findings = append(findings, finding{Result: "advice", Text: warning + "."})
+			}
 		}
 	}
 	m, err := openMember(c)

@@ -19,44 +19,58 @@ import (
 // them. It leaves out those of the job queue in jobsDatabase, if the server can name them.
 func (s *Setup) CountUnlogged(ctx context.Context, jobsDatabase string) (int, error) {
 	files, err := s.data.unloggedFiles()
+	files = slices.DeleteFunc(files, func(file string) bool {
+		data, err := os.Lstat(file)
+		return err != nil || data.Size() == 0
+	})
 	if err != nil || len(files) == 0 {
 		return 0, err
 	}
-	own := s.unloggedFilesOfJobs(ctx, cmp.Or(jobsDatabase, "postgres"))
-	return len(slices.DeleteFunc(files, func(file string) bool { return slices.Contains(own, file) })), nil
+	files, _ = s.withoutJobQueue(ctx, files, jobsDatabase)
+	return len(files), nil
 }
 
-// unloggedFiles needs no server: an UNLOGGED table has an empty init fork beside its data.
+// HasUnlogged reports whether the application is known to have an UNLOGGED table, with or without
+// rows. It works on a standby too.
+func (s *Setup) HasUnlogged(ctx context.Context, jobsDatabase string) bool {
+	files, _ := s.data.unloggedFiles()
+	if len(files) == 0 {
+		return false
+	}
+	files, err := s.withoutJobQueue(ctx, files, jobsDatabase)
+	return err == nil && len(files) > 0
+}
+
+// unloggedFiles needs no server: an UNLOGGED table has an empty init fork beside its data. A
+// standby has only that fork.
 func (d *DataDir) unloggedFiles() (files []string, err error) {
 	forks, err := filepath.Glob(filepath.Join(globQuote(d.cfg.DataDir), "base", "*", "*_init"))
 	for _, name := range forks {
-		file := strings.TrimSuffix(name, "_init")
-		fork, err1 := os.Lstat(name)
-		data, err2 := os.Lstat(file)
-		if err1 == nil && err2 == nil && fork.Size() == 0 && data.Size() > 0 {
-			files = append(files, file)
+		if fork, err := os.Lstat(name); err == nil && fork.Size() == 0 {
+			files = append(files, strings.TrimSuffix(name, "_init"))
 		}
 	}
 	return files, err
 }
 
-// unloggedFilesOfJobs returns none if the server is stopped, or refuses the login.
-func (s *Setup) unloggedFilesOfJobs(ctx context.Context, database string) (files []string) {
-	const query = `select pg_relation_filepath(oid) from pg_class
+// withoutJobQueue returns all files and an error if the server is stopped, or refuses the login.
+func (s *Setup) withoutJobQueue(ctx context.Context, files []string, database string) ([]string, error) {
+	const query = `select pg_relation_filepath(unnest(array[oid, reltoastrelid])) from pg_class
 		where relpersistence = 'u' and relnamespace = to_regnamespace('` + JobsSchema + `')`
 	login, err := s.login(ctx)
 	if err != nil {
-		return nil
+		return files, err
 	}
 	out, err := s.user.Run(ctx, command.Op{Label: "find the tables of the job queue",
-		Argv: append([]string{s.cfg.bin("psql"), "-XAt", "-c", query}, login...), Env: append(pinned.Env(), "PGDATABASE="+database)})
+		Argv: append([]string{s.cfg.bin("psql"), "-XAt", "-c", query}, login...),
+		Env:  append(pinned.Env(), "PGDATABASE="+cmp.Or(database, "postgres"))})
 	if err != nil {
-		return nil
+		return files, err
 	}
 	for name := range strings.FieldsSeq(out) {
-		files = append(files, filepath.Join(s.cfg.DataDir, name))
+		files = slices.DeleteFunc(files, func(file string) bool { return file == filepath.Join(s.cfg.DataDir, name) })
 	}
-	return files
+	return files, nil
 }
 
 // mainFork matches the path of a relation's first file. The name of a WAL segment is longer.

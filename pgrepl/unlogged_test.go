@@ -55,3 +55,33 @@ func TestPromotionShowsResetOfUnloggedRelations(t *testing.T) {
 	}
 	must(t, <-promoted)
 }
+
+// A table that is empty when the cluster starts gets its rows later, and loses them in a failover.
+func TestHasUnlogged(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.62.18.3", "127.62.18.4")
+	for _, step := range []struct {
+		statement string
+		want      bool
+	}{
+		{"create schema understudy_jobs; create unlogged table understudy_jobs.river_leader (name text primary key)", false},
+		{"create unlogged table sessions (id text primary key)", true},
+		{"alter table sessions set logged", false},
+	} {
+		a.sql(t, step.statement)
+		written := a.query(t, "select pg_current_wal_lsn()::text")
+		waitFor(t, "the standby has replayed the statement", func() bool {
+			return b.query(t, "select (pg_last_wal_replay_lsn() >= '"+written+"')::text") == "true"
+		})
+		for name, n := range map[string]*node{"primary": a, "standby": b} {
+			if got := n.Setup.HasUnlogged(ctx, ""); got != step.want {
+				t.Errorf("%s after %q: got %t", name, step.statement, got)
+			}
+		}
+	}
+	a.Instance.Stop(t)
+	if a.Setup.HasUnlogged(ctx, "") {
+		t.Error("the job queue counts as the application's while the server is stopped")
+	}
+}
