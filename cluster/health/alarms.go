@@ -296,10 +296,14 @@ func (j *judge) database(n Node) {
 func (j *judge) application(n Node) {
 	severity, remedy := j.severityOn(n), "See 'understudy cluster nodes get "+n.Name+"', and the unit's journal."
 	checks := n.Report.Checks.Outside(j.View.Maintenance())
-	if c, fails := checks.First(cluster.AppFailing); fails {
-		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, c.Failure()).addCauses("check " + c.Name)
+	first, checkFails := checks.First(cluster.AppFailing)
+	if checkFails {
+		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, first.Failure()).addCauses("check " + first.Name)
 	}
 	if output, fails := n.Failure(cluster.CheckServices); fails {
+		if checkFails && strings.HasPrefix(output, cluster.AppCheck{Name: first.Name}.Failure()) {
+			output = first.Failure() // Consul may have the output of an earlier attempt
+		}
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, output).addCauses("units")
 	}
 	for _, c := range checks {

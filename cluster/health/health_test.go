@@ -80,10 +80,14 @@ func TestWarningAboutFilesOutlastsAHandOver(t *testing.T) {
 }
 
 func TestAFailingCheckIsNamedOnce(t *testing.T) {
-	s, check := healthy(), cluster.AppCheck{Name: "login", Status: cluster.AppFailing}
+	s, check := healthy(), cluster.AppCheck{Name: "login", Status: cluster.AppFailing, Output: "port 4001 refused"}
 	s.Nodes[0].Report.Checks, s.Nodes[0].Failing["services"] = cluster.AppChecks{check}, check.Failure()
 	if text := Alarms(s)[0].Text; strings.Count(text, "login") != 1 {
 		t.Errorf("got %q", text)
+	}
+	s.Nodes[0].Report.Checks[0].Output = "port 4002 refused" // Consul has an earlier output
+	if text := Alarms(s)[0].Text; strings.Count(text, "login") != 1 {
+		t.Errorf("after the output has changed, got %q", text)
 	}
 }
 
