@@ -26,7 +26,8 @@ func (b Ballot) holdsAllCommits(nodes []string) bool {
 }
 
 // followedNewlyElected reports whether a node has reached the timeline of a winner that has
-// published no sync set yet. A minority's timeline has a higher number even if it has not.
+// published no sync set yet. On a minority's timeline, PromotedIn can name a promotion that the
+// node never reached. docs/explanation/safety.md has the argument.
 func (b Ballot) followedNewlyElected(a Answer) bool {
 	return a.Partition == nil && a.PromotedIn == b.View.Elected.Epoch && a.PromotedIn > b.View.Sync.Epoch
 }
