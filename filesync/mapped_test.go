@@ -90,3 +90,23 @@ func TestSilentWritesAreReported(t *testing.T) {
 	must(t, unix.Munmap(mapped))
 	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
 }
+
+// A new directory has no watch until a scan finds it, so its files raise no event. They can have
+// the names and the inodes of files that were just removed.
+func TestARecreatedFileIsNoSilentWrite(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("cache/page", "old")
+	a.sendTo(b)
+	s, _ := a.engine.folders[0].state()
+	must(t, os.Mkdir(a.path("../next"), 0o755))
+	must(t, os.Rename(a.path("cache/page"), a.path("../next/page"))) // tmpfs would not reuse the inode
+	must(t, os.Remove(a.path("cache")))
+	must(t, s.flush(t.Context()))
+	must(t, os.WriteFile(a.path("../next/page"), []byte("new"), 0o644))
+	must(t, os.Rename(a.path("../next"), a.path("cache")))
+	full := scan{session: s}
+	must(t, full.run(map[string]scanFlags{".": deep}))
+	if len(full.written) > 0 {
+		t.Errorf("%q counts as written in place", full.written)
+	}
+}

@@ -26,8 +26,8 @@ type silentWrites struct {
 // wasWritten reports whether a file was written in place since its entry was made. It leaves out
 // files with a second name, because the event of a write may be for that name.
 func wasWritten(old *replica.Entry, now tree.Info) bool {
-	return now.Mode.IsRegular() && now.ID.Inode == old.Inode && !now.HardLinked && !old.Linked &&
-		clampedUnixNano(now.ModTime) != old.ModTime
+	isSameFile := old.State == replica.Present && now.ID.Inode == old.Inode // a removed file's inode is reused
+	return isSameFile && now.Mode.IsRegular() && !now.HardLinked && !old.Linked && clampedUnixNano(now.ModTime) != old.ModTime
 }
 
 // noteEvents clears the names. A program raises an event when it unmaps and closes its file.
