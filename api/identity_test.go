@@ -105,7 +105,9 @@ func (s *service) replaceCA(t *testing.T) {
 	check(t, err)
 	nextPEM, err := next.CA()
 	check(t, err)
-	for name, ip := range map[string]string{"n1": "127.0.0.1", "n2": "127.0.0.2"} {
+	// The server comes last, so that it refuses the old CA only when its client is ready.
+	for _, n := range [][2]string{{"n2", "127.0.0.2"}, {"n1", "127.0.0.1"}} {
+		name, ip := n[0], n[1]
 		check(t, s.dirs[name].Trust(slices.Concat(nextPEM, oldPEM), nil))
 		renew(t, next, s.dirs[name], name, ip, cluster.Manager)
 		check(t, s.dirs[name].Trust(nextPEM, nil))
