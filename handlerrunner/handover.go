@@ -39,6 +39,9 @@ var errNoConsul = errors.New("Consul is unavailable")
 // moment after its restart, or after Consul has elected a leader.
 var errCannotLock = errors.New("cannot take the leader lock")
 
+// errLacksAddress refuses a target that clients could not reach.
+var errLacksAddress = errors.New("cannot take the address")
+
 // request asks the driver for a hand-over or a forced election.
 type request struct {
 	target    string // empty: the best standby

@@ -54,8 +54,8 @@ func (h *handOver) check(ctx context.Context, r request) error {
 		return err
 	}
 	err = h.checkAnyTarget(ctx, view, db)
-	if !r.stoppedBy.IsZero() && errors.Is(err, errCannotLock) {
-		return nil // the host stops anyway, and has no time to ask again
+	if !r.stoppedBy.IsZero() && (errors.Is(err, errCannotLock) || errors.Is(err, errLacksAddress)) {
+		return nil // the host stops anyway, and a failover would elect the same standby
 	}
 	return err
 }
@@ -146,7 +146,11 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 	if !replaysInTime || !slices.ContainsFunc(db.Standbys, caughtUp) {
 		return r, fmt.Errorf("%s is too far behind %s to take over; see LAG in 'understudy cluster nodes list'", target, h.Node)
 	}
-	if r.LockProblem != "" { // last, so that errCannotLock means that nothing else is wrong
+	// These two come last, because a shutdown overrules them.
+	if why := r.Address.Lacks(h.addressReport()); why != "" {
+		return r, fmt.Errorf("%s %w: %s", target, errLacksAddress, why)
+	}
+	if r.LockProblem != "" {
 		return r, fmt.Errorf("%s %w: %s; see 'understudy cluster nodes list'", target, errCannotLock, r.LockProblem)
 	}
 	return r, nil
@@ -168,9 +172,6 @@ func (h *handOver) worseThanHere(r cluster.Report) string {
 		if !u.Leader && u.Running == cluster.No && h.units.wasRunning(u.Name) == cluster.Yes {
 			return fmt.Sprintf("its unit %s does not run", u.Name)
 		}
-	}
-	if why := r.Address.Lacks(h.addressReport()); why != "" {
-		return why
 	}
 	return r.Checks.Without(h.Services().Checks.NotPassing()).Problem()
 }
