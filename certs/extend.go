@@ -11,8 +11,8 @@ import (
 // reports whether it did. The key and the name stay, so managers that do this independently still
 // trust each other.
 //
-// They also get the same bytes: the result depends on neither the clock nor chance. A rotation of
-// the CA compares certificates, and clients need only one ca.crt.
+// They also get the same bytes: the result depends on neither the clock nor chance. So clients need
+// only one ca.crt.
 func (d Dir) ExtendExpiredCA() (bool, error) { return d.extendExpiredCA(time.Now()) }
 
 func (d Dir) extendExpiredCA(now time.Time) (bool, error) {

@@ -2,6 +2,7 @@ package certs
 
 import (
 	"bytes"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -42,4 +43,27 @@ func TestExtendCAWithWrongClock(t *testing.T) {
 		t.Fatal(did, err)
 	}
 	must(t, reissue(t, d, d, "alpha", "10.0.0.1"))
+}
+
+// One manager extends the CA during an interrupted rotation. Either manager can then complete it.
+func TestExtendCADuringRotation(t *testing.T) {
+	for _, resumer := range []string{"alpha", "beta"} {
+		ca := newCA(t)
+		all := map[string]Dir{"alpha": manager(t, ca, "alpha", "10.0.0.1"), "beta": manager(t, ca, "beta", "10.0.0.2")}
+		s, err := ca.Succession("c1")
+		must(t, err)
+		for _, d := range all {
+			must(t, d.Trust(slices.Concat(s.Old, s.New), s.Key))
+		}
+		if did, err := all["beta"].extendExpiredCA(time.Now().Add(lifeOfCA + time.Hour)); !did || err != nil {
+			t.Fatal(did, err)
+		}
+		s, err = all[resumer].Succession("c1")
+		must(t, err)
+		for name, d := range all {
+			if err := d.Trust(slices.Concat(s.Old, s.New), s.Key); err != nil {
+				t.Errorf("%s refuses the CAs of %s: %v", name, resumer, err)
+			}
+		}
+	}
 }

@@ -99,7 +99,10 @@ func (d Dir) Trust(casPEM, keyPEM []byte) error {
 		return fmt.Errorf("trust CAs: %w: none of them signed the certificate of %s", ErrMismatch, own.Subject.CommonName)
 	}
 	now, _ := d.cas() // a damaged file may be replaced
-	isUnknown := func(ca *x509.Certificate) bool { return !slices.ContainsFunc(now, ca.Equal) }
+	// Compare the keys, because a manager may have extended a CA.
+	isUnknown := func(ca *x509.Certificate) bool {
+		return !slices.ContainsFunc(now, func(known *x509.Certificate) bool { return hasPin(known, pinOf(ca)) })
+	}
 	if len(now) > 1 && slices.ContainsFunc(cas, isUnknown) {
 		return errors.New("trust CAs: another rotation of the CA has begun")
 	}
