@@ -54,9 +54,13 @@ func (d *DataDir) unloggedFiles() (files []string, err error) {
 }
 
 // withoutJobQueue returns all files and an error if the server is stopped, or refuses the login.
+//
+// In the queue's database it keeps only the tables that the catalog lists outside the queue. Other
+// files may belong to a table that job-runner is creating or has just dropped.
 func (s *Setup) withoutJobQueue(ctx context.Context, files []string, database string) ([]string, error) {
-	const query = `select pg_relation_filepath(unnest(array[oid, reltoastrelid])) from pg_class
-		where relpersistence = 'u' and relnamespace = to_regnamespace('` + JobsSchema + `')`
+	const query = `select oid, array_to_string(array(select pg_relation_filenode(unnest(array[oid, reltoastrelid])) from pg_class
+			where relpersistence = 'u' and relkind = 'r' and relnamespace is distinct from to_regnamespace('` + JobsSchema + `')), ' ')
+		from pg_database where datname = current_database()`
 	login, err := s.login(ctx)
 	if err != nil {
 		return files, err
@@ -67,10 +71,11 @@ func (s *Setup) withoutJobQueue(ctx context.Context, files []string, database st
 	if err != nil {
 		return files, err
 	}
-	for name := range strings.FieldsSeq(out) {
-		files = slices.DeleteFunc(files, func(file string) bool { return file == filepath.Join(s.cfg.DataDir, name) })
-	}
-	return files, nil
+	oid, names, _ := strings.Cut(out, "|")
+	dir, others := filepath.Join(s.cfg.DataDir, "base", oid), strings.Fields(names)
+	return slices.DeleteFunc(files, func(file string) bool {
+		return filepath.Dir(file) == dir && !slices.Contains(others, filepath.Base(file))
+	}), nil
 }
 
 // mainFork matches the path of a relation's first file. The name of a WAL segment is longer.

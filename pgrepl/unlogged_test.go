@@ -6,6 +6,10 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // A promotion shows progress from one unlogged relation to the next, and none while it hangs. The
@@ -83,5 +87,24 @@ func TestHasUnlogged(t *testing.T) {
 	a.Instance.Stop(t)
 	if a.Setup.HasUnlogged(ctx, "") {
 		t.Error("the job queue counts as the application's while the server is stopped")
+	}
+}
+
+// job-runner creates its tables just when 'cluster start' looks for those of the application.
+func TestHasUnloggedWhileTheJobQueueIsCreated(t *testing.T) {
+	t.Parallel()
+	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.18.5"), ctxOf(t)
+	c, err := pgx.Connect(ctx, n.DSN())
+	must(t, err)
+	defer c.Close(ctx)
+	_, err = c.Exec(ctx, "begin; create schema understudy_jobs; create unlogged table understudy_jobs.river_leader (name text)")
+	must(t, err)
+	if n.Setup.HasUnlogged(ctx, "") {
+		t.Error("a table of the job queue counts before its commit")
+	}
+	n.sql(t, "create database shop")
+	n.sqlIn(t, "shop", "create unlogged table sessions (id text)")
+	if !n.Setup.HasUnlogged(ctx, "") {
+		t.Error("a table in another database does not count")
 	}
 }
