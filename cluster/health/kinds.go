@@ -78,7 +78,7 @@ func Kinds() []Rule {
 		{Application, 10 * time.Second, "the units run and pass their checks"},
 		{Address, 10 * time.Second, "the stable address, if any, is on the active node"},
 		{Files, 30 * time.Second, "every node has the files"},
-		{FilesHeld, 5 * time.Second, "no removal or conflict of files waits for you"},
+		{FilesHeld, 5 * time.Second, "no removal, conflict or warning about files waits for you"},
 		{KeptWrites, 0, "no diverged writes wait for your review"},
 		{Config, time.Minute, "every node has the configuration and PostgreSQL's settings"},
 		{Disk, 5 * time.Second, "the disks have room, and no node has lost its state"},
