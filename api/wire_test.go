@@ -22,7 +22,8 @@ func TestFailoverRequestsKeepTheirFields(t *testing.T) {
 		{api.ConfirmRequest{}, "epoch"},
 		{api.LastWriteRequest{}, "after"},
 		{api.SetActiveRequest{}, "check node skip_files why"},
-		{election.Answer{}, `complete epoch files history history.lsn history.timeline lacks
+		{election.Answer{}, `address address.address address.by_command address.held address.problem
+			complete epoch files history history.lsn history.timeline lacks
 			last_write last_write.at last_write.before last_write.before_own_fork last_write.clock
 			last_write.clock_error_ns last_write.first last_write.recycled last_write.served_by last_write.took_ns
 			node not_ready origins origins.epoch origins.timeline
