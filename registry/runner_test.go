@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/registry"
+	"github.com/understudy-ha/understudy/registry/registrytest"
 )
 
 // An attacker on the runner r tries each attack with every token of that node.
@@ -76,5 +77,21 @@ func TestRunnerIsTakenOver(t *testing.T) {
 		if got := lookupRole(t, g.Server, cluster.RoleActive); len(got) > 0 {
 			t.Errorf("DNS sends clients to %v", got)
 		}
+	})
+}
+
+// A runner's agent asks the servers for a token, and then for its policy. The second request can
+// fail alone, as when all hosts boot at once. Here a limit on requests makes it fail.
+func TestRunnerAsksAgainForAPolicy(t *testing.T) {
+	g := newACLServer(t, "127.10.1.248")
+	r := registrytest.StartWith(t, registry.AgentConfig{Name: "r", Address: "127.10.1.249", DataDir: t.TempDir(),
+		Tokens: g.secrets["r"], Kind: cluster.Runner, Join: []string{g.Config.Address}})
+	r.AddLimits(`"rpc_rate": 2, "rpc_max_burst": 1`)
+	r.StartAlone()
+	raw, err := api.NewClient(&api.Config{Address: r.Address, Token: g.secrets["r"][registry.HolderHandlerRunner]})
+	check(t, err)
+	waitFor(t, "the agent accepts the token", func() bool {
+		_, err := raw.Agent().Self()
+		return err == nil
 	})
 }

@@ -96,6 +96,19 @@ func (s *Server) WriteConfig() {
 	}
 }
 
+// AddLimits adds settings in JSON to the section "limits", for the next start of the agent.
+func (s *Server) AddLimits(settings string) {
+	s.t.Helper()
+	const section = `"limits": {`
+	text, err := os.ReadFile(s.file)
+	if err == nil {
+		err = os.WriteFile(s.file, []byte(strings.Replace(string(text), section, section+settings+",", 1)), 0o600)
+	}
+	if err != nil {
+		s.t.Fatal(err)
+	}
+}
+
 // Log returns what the agent has logged since its first start.
 func (s *Server) Log() string {
 	text, _ := os.ReadFile(s.log) // empty before the first start
