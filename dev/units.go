@@ -36,7 +36,7 @@ func (c *Cluster) units(n Node, major int, postgres *syscall.Credential) map[str
 		"file-sync":       {UnlessExists: l.Removed(), StopTimeout: 130 * time.Second},
 		"job-runner":      {UnlessExists: l.Removed(), RestartDelay: 100 * time.Millisecond},
 		"monitor":         {UnlessExists: l.Removed()},
-		"handler-runner":  {StopTimeout: 30 * time.Second},
+		"handler-runner":  {StopTimeout: 30 * time.Second, RestartDelay: 100 * time.Millisecond},
 		"postgres-helper": {UnlessExists: l.Removed(), StopTimeout: 10 * time.Second, RestartDelay: 100 * time.Millisecond, Early: true},
 	} {
 		s.Command, s.IfExists, s.RestartAlways = []string{filepath.Join(c.Bin, name), "--root", n.Root}, l.Config, true

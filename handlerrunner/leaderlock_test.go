@@ -1,10 +1,31 @@
 package handlerrunner
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
+
+	"github.com/understudy-ha/understudy/packaging"
 )
+
+// After a crash, the next process must adopt the session before the lease ends. systemd's pause
+// must leave most of that time for the start, even with the shortest lease.
+func TestUnitRestartsEarlyInTheLease(t *testing.T) {
+	unit, err := packaging.Unit("understudy-handler-runner.service")
+	if err != nil {
+		t.Fatal(err)
+	}
+	setting := regexp.MustCompile(`(?m)^RestartSec=(\d+m?)s?$`).FindStringSubmatch(unit)
+	if setting == nil {
+		t.Fatal("the unit has no RestartSec")
+	}
+	pause, err := time.ParseDuration(setting[1] + "s")
+	if left := lifetime(minLeaseTTL) - minLeaseTTL/renewals; err != nil || pause > left/4 {
+		t.Errorf("systemd waits %s (%v), and the lease may end %s after a crash", pause, err, left)
+	}
+}
 
 // A paused primary without a lease keeps the address while PostgreSQL is silent, because
 // address_command could not take it back. It gives the address up when its role is known to end.
