@@ -280,6 +280,12 @@ func TestStatusBasicAuth(t *testing.T) {
 			}
 		}
 	}
+	resp, err := http.Get(server.URL + "/files/wait")
+	check(t, err)
+	resp.Body.Close()
+	if resp.StatusCode != 401 {
+		t.Errorf("/files/wait without the password: %d", resp.StatusCode)
+	}
 }
 
 // An alias may repeat another alias or a built-in path.
