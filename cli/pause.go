@@ -22,11 +22,9 @@ func pauseCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "pause", Usage: "turn off automatic failover and leave PostgreSQL to the operator, until 'resume'",
 		UsageText: "understudy cluster pause\n\nexample: understudy cluster pause",
-		Action: func(c *urfave.Context) error {
-			return changePause(c, func(m *member, _ cluster.View) (*cluster.Pause, error) {
-				return &cluster.Pause{By: m.host.Record.Node.Name, At: time.Now()}, nil
-			})
-		},
+		Action: onManager(func(c *urfave.Context, m *member, _ []string) error {
+			return changePause(c, m, &cluster.Pause{By: m.host.Record.Node.Name, At: time.Now()})
+		}),
 	}
 }
 
@@ -36,33 +34,24 @@ func resumeCommand() *urfave.Command {
 		UsageText: "understudy cluster resume [--force]\n\nexample: understudy cluster resume",
 		Flags: []urfave.Flag{&urfave.BoolFlag{Name: "force",
 			Usage: "resume even if the active node does not answer; it must be down, or two databases may accept clients"}},
-		Action: func(c *urfave.Context) error {
-			force := c.Bool("force")
-			return changePause(c, func(m *member, view cluster.View) (*cluster.Pause, error) {
-				elected := view.Elected.Node
-				ctx, cancel := context.WithTimeout(c.Context, reportTimeout)
-				defer cancel()
-				if _, err := m.peers.Report(ctx, view.Nodes[elected]); err != nil && !force {
-					return nil, fmt.Errorf("resume: %s, which is active, does not answer: %w; "+
-						"if it is only cut off, another node would become active beside it. "+
-						"Make sure that it is down, then repeat with --force", elected, err)
-				}
-				return nil, nil
-			})
-		},
+		Action: onManager(func(c *urfave.Context, m *member, _ []string) error { return changePause(c, m, nil) }),
 	}
 }
 
-// changePause stores the pause that want returns, and waits until all managers have seen it.
-func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.Pause, error)) error {
-	if _, err := exactArgs(c); err != nil {
-		return err
+// checkMayResume fails if the elected node does not answer. It would not learn of the resume.
+func (m *member) checkMayResume(ctx context.Context, view cluster.View) error {
+	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
+	defer cancel()
+	if _, err := m.peers.Report(ctx, view.Nodes[view.Elected.Node]); err != nil {
+		return fmt.Errorf("resume: %s, which is active, does not answer: %w; "+
+			"if it is only cut off, another node would become active beside it. "+
+			"Make sure that it is down, then repeat with --force", view.Elected.Node, err)
 	}
-	m, err := openManager(c)
-	if err != nil {
-		return err
-	}
-	defer m.close()
+	return nil
+}
+
+// changePause stores a pause, or ends it if p is nil. It waits until all managers have seen that.
+func changePause(c *urfave.Context, m *member, p *cluster.Pause) error {
 	view, err := m.view(c.Context)
 	if err != nil {
 		return err
@@ -70,9 +59,10 @@ func changePause(c *urfave.Context, want func(*member, cluster.View) (*cluster.P
 	if err := checkNoRestore(view); err != nil {
 		return err
 	}
-	p, err := want(m, view)
-	if err != nil {
-		return err
+	if p == nil && !c.Bool("force") {
+		if err := m.checkMayResume(c.Context, view); err != nil {
+			return err
+		}
 	}
 	var changed bool
 	if err := registry.Retry(c.Context, func() error {
