@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // longestRoot is the maximum length of a node's root. It leaves room for the sockets below it,
@@ -166,9 +167,6 @@ func FindBinaries(bin string) (Cluster, error) {
 	return c, errors.Join(missing...)
 }
 
-// oldestPostgres is the oldest supported major version.
-const oldestPostgres = 15
-
 // findPostgres returns the bin folder of the newest PostgreSQL in Debian's layout. It falls back to
 // PATH.
 func findPostgres(debian string) (string, error) {
@@ -179,7 +177,7 @@ func findPostgres(debian string) (string, error) {
 	newest := 0
 	for _, e := range entries {
 		major, err := strconv.Atoi(e.Name())
-		if err != nil || major < oldestPostgres || major <= newest {
+		if err != nil || major < pgrepl.MinMajor || major <= newest {
 			continue
 		}
 		if _, err := os.Stat(filepath.Join(debian, e.Name(), "bin/initdb")); err == nil {
@@ -191,7 +189,7 @@ func findPostgres(debian string) (string, error) {
 	}
 	initdb, err := exec.LookPath("initdb")
 	if err != nil {
-		return "", fmt.Errorf("find PostgreSQL: version %d or newer is neither in %s nor on PATH; install the package postgresql", oldestPostgres, debian)
+		return "", fmt.Errorf("find PostgreSQL: version %d or newer is neither in %s nor on PATH; install the package postgresql", pgrepl.MinMajor, debian)
 	}
 	return filepath.Dir(initdb), nil
 }
@@ -208,8 +206,8 @@ func postgresMajor(ctx context.Context, bin string) (int, error) {
 		return 0, fmt.Errorf("ask PostgreSQL for its version: unexpected output %q", strings.TrimSpace(string(out)))
 	}
 	major, _ := strconv.Atoi(string(m[1]))
-	if major < oldestPostgres {
-		return 0, fmt.Errorf("PostgreSQL in %s is version %d; %d or newer is needed", bin, major, oldestPostgres)
+	if major < pgrepl.MinMajor {
+		return 0, fmt.Errorf("PostgreSQL in %s is version %d; %d or newer is needed", bin, major, pgrepl.MinMajor)
 	}
 	return major, nil
 }
