@@ -167,3 +167,51 @@ func TestOffersAreNotTrusted(t *testing.T) {
 		}
 	}
 }
+
+// A folder's mode may be all that protects the files in it, the old ones or the new ones. The test
+// looks at the folder in the middle of an install, which a name that is too long interrupts.
+func TestAFolderStaysClosedWhileItsFilesChange(t *testing.T) {
+	type change struct {
+		from, to, between os.FileMode
+		group             int
+	}
+	changes := map[string]change{
+		"it opens":  {0o700, 0o755, 0o700, -1},
+		"it closes": {0o755, 0o750, 0o750, -1},
+	}
+	if os.Geteuid() == 0 {
+		changes["another group gets it"] = change{0o750, 0o750, 0o700, 1}
+		changes["another group gets an open one"] = change{0o755, 0o755, 0o755, 1}
+	}
+	for name, c := range changes {
+		t.Run(name, func(t *testing.T) {
+			hosts := newHosts(t, "a", "b")
+			a, b := hosts[0], hosts[1]
+			a.write("secret", "one", 0o644)
+			must(t, os.Chmod(a.path("."), c.from))
+			a.lead(1)
+			b.follow(a)
+			must(t, os.Remove(a.path("secret")))
+			must(t, os.Chown(a.path("."), -1, c.group))
+			must(t, os.Chmod(a.path("."), c.to))
+			a.lead(1)
+
+			want := a.store.paths[0].state.Files
+			invalid := want[0]
+			invalid.Name = strings.Repeat("n", 300)
+			if p := b.store.paths[0]; p.tree.write(p.state.Files, files{want[0], invalid}) == nil {
+				t.Fatal("the install was not interrupted")
+			}
+			b.has("secret", "one")
+			if got := modeOf(t, b.path(".")).Perm(); got != c.between {
+				t.Errorf("during the install, the mode is %v, want %v", got, c.between)
+			}
+
+			b.follow(a)
+			b.problemIs("")
+			if got := modeOf(t, b.path(".")).Perm(); got != c.to {
+				t.Errorf("after the install, the mode is %v, want %v", got, c.to)
+			}
+		})
+	}
+}

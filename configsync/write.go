@@ -73,13 +73,21 @@ func (t tree) addsWriter(old, f cluster.ConfigFile) bool {
 
 // write turns the tree from have into want. It replaces each file atomically and durably. After a
 // crash it can be repeated with what read returns then.
+//
+// A folder's mode may be all that protects the files in it. So a folder closes before the new files
+// arrive, and opens after the old ones have gone.
 func (t tree) write(have, want files) error {
+	var narrowed files
 	for _, f := range want {
-		old, exists := have.find(f.Name)
-		if exists && same(old, f) {
-			continue
+		var err error
+		switch old, exists := have.find(f.Name); {
+		case exists && same(old, f):
+		case old.Type == cluster.ConfigFolder && f.Type == old.Type:
+			narrowed, err = append(narrowed, f), narrow(filepath.Join(t.path, f.Name), old, f)
+		default:
+			err = replace(filepath.Join(t.path, f.Name), old.Type, f)
 		}
-		if err := replace(filepath.Join(t.path, f.Name), old.Type, f); err != nil {
+		if err != nil {
 			return err
 		}
 	}
@@ -94,14 +102,28 @@ func (t tree) write(have, want files) error {
 			return err
 		}
 	}
+	for _, f := range slices.Backward(narrowed) {
+		if err := setAccess(filepath.Join(t.path, f.Name), f); err != nil {
+			return err
+		}
+	}
 	return nil
+}
+
+// narrow durably closes a folder to all whom either old or f keeps out.
+func narrow(path string, old, f cluster.ConfigFile) error {
+	mode := f.Mode & (old.Mode | 0o700)
+	if f.Group != old.Group { // each group may then do only what everybody may
+		mode &= 0o707 | (mode&0o007)<<3
+	}
+	if err := os.Chmod(path, fs.FileMode(mode)); err != nil {
+		return err
+	}
+	return flush(path)
 }
 
 // replace puts f in the place of a file of the type was. The file appears with its owner and mode.
 func replace(path string, was cluster.ConfigType, f cluster.ConfigFile) error {
-	if was == cluster.ConfigFolder && f.Type == was {
-		return setAccess(path, f)
-	}
 	temp := filepath.Join(filepath.Dir(path), tempName)
 	if err := os.RemoveAll(temp); err != nil { // left by a crash
 		return err
