@@ -144,7 +144,7 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 	}
 	f := &follower{dispatcher: d, job: job, have: jobs.Follow{Progress: record.Progress.Checksum()}}
 	var err error
-	if f.node, f.clock, err = d.nodes.take(declared, d.self); err != nil {
+	if f.node, err = d.nodes.take(declared, d.self); err != nil {
 		return err
 	}
 	defer d.nodes.count(f.node.Name, -1)
@@ -152,7 +152,8 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 		d.whyStuck.Store(job.ID, waitReason(job.Name, fmt.Errorf("an attempt cannot be recorded: %w", err)))
 		return err
 	}
-	f.giveUp = time.Now().Add(declared.Timeout + giveUpAfter) // only now: the commit may have waited for a standby
+	// The commit may have waited for a standby, and a runner may have rebooted meanwhile.
+	f.giveUp, f.clock = time.Now().Add(declared.Timeout+giveUpAfter), d.nodes.clockOf(f.node.Name)
 	order := f.renewal()
 	order.Start = &jobs.Start{ID: job.ID, Number: len(record.Attempts) + 1, Parameters: job.Parameters, Progress: record.Progress}
 	if _, err := f.send(ctx, order); api.IsUndelivered(err) {

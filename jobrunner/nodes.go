@@ -90,15 +90,23 @@ func (all *nodes) place(j config.Job, active cluster.Node) (*target, error) {
 }
 
 // take chooses the node for a new attempt, and counts the attempt.
-func (all *nodes) take(j config.Job, active cluster.Node) (cluster.Node, reading, error) {
+func (all *nodes) take(j config.Job, active cluster.Node) (cluster.Node, error) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	r, err := all.place(j, active)
 	if err != nil {
-		return cluster.Node{}, reading{}, err
+		return cluster.Node{}, err
 	}
 	r.attempts++
-	return r.Node, r.clock, nil
+	return r.Node, nil
+}
+
+// clockOf returns the latest reading of a node's clock. That of a silent runner is its boot, which
+// is never too late.
+func (all *nodes) clockOf(node string) reading {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	return all.get(node).clock
 }
 
 // check returns why a job cannot start now, as far as that is known.
