@@ -283,6 +283,9 @@ func WaitUntilComplete(ctx context.Context, h *node.Host) error {
 	}
 }
 
+// maxExpired is how many backups of files one run deletes. Their IDs must fit into a command line.
+const maxExpired = 5000
+
 // expireFiles deletes the backups of files that are older than all backups of the database, and
 // than keep_days. After a take-over, c does not list the backups of the former database.
 func (r *Repository) expireFiles(ctx context.Context, c Contents, progress func(string)) error {
@@ -298,5 +301,5 @@ func (r *Repository) expireFiles(ctx context.Context, c Contents, progress func(
 	if len(ids) == 0 {
 		return nil
 	}
-	return r.Files.Delete(ctx, progress, ids...)
+	return r.Files.Delete(ctx, progress, ids[:min(len(ids), maxExpired)]...)
 }
