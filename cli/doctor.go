@@ -88,6 +88,7 @@ func examine(c *urfave.Context) []finding {
 		findings = append(findings, checkRunDir(h.Layout.Run)...)
 		findings = append(findings, outcome("systemd does not start the application by itself", membership.CheckUnits(c.Context, h))...)
 		findings = append(findings, checkDependencies(c.Context, h)...)
+		findings = append(findings, checkConfigLinks(h)...)
 		findings = append(findings, judgeLandlock(h, command.HasLandlock())...)
 		for _, warning := range []string{walRoomWarning(c.Context, h), unloggedWarning(c.Context, h)} {
 			if warning != "" {

@@ -89,3 +89,29 @@ func TestDoctorNamesUnitsThatStartPostgres(t *testing.T) {
 		}
 	}
 }
+
+func TestDoctorNamesLinksOutOfTheConfigPaths(t *testing.T) {
+	root := t.TempDir()
+	h := &node.Host{Layout: config.Paths(root)}
+	h.Record.Node.Kind = cluster.Manager
+	for _, dir := range []string{"etc/web/enabled", "etc/web/available", "srv/files"} {
+		if err := os.MkdirAll(filepath.Join(root, dir), 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for name, target := range map[string]string{"site": "../available", "uploads": root + "/srv/files", "masked": "/dev/null", "self": "."} {
+		if err := os.Symlink(target, filepath.Join(root, "etc/web/enabled", name)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	h.Config.Etc = []config.EtcPath{{Path: "/etc/web/enabled"}, {Path: "/etc/missing"}}
+	want := `has 2 symbolic links to what understudy does not copy, such as "` + root + `/etc/web/enabled/site" to "` + root + `/etc/web/available"`
+	if got := checkConfigLinks(h); len(got) != 1 || !strings.Contains(got[0].Text, want) {
+		t.Errorf("got %+v, want %s", got, want)
+	}
+	h.Config.Etc = append(h.Config.Etc, config.EtcPath{Path: "/etc/web/available"})
+	h.Config.Files = []config.Folder{{Path: root + "/srv/files/"}}
+	if got := checkConfigLinks(h); len(got) != 0 {
+		t.Errorf("with the targets listed: %+v", got)
+	}
+}
