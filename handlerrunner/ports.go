@@ -148,7 +148,7 @@ type Units interface {
 	Observe(ctx context.Context, unit string) (UnitState, error)
 	// ResetFailed makes the unit manager forget the unit's failure, and the starts that it limits.
 	ResetFailed(ctx context.Context, unit string) error
-	// Dependencies returns the units that this one is After=, and those that are PartOf= it.
+	// Dependencies returns the units that this one is After=, and those that stop with it.
 	Dependencies(ctx context.Context, unit string) (after, parts []string, err error)
 	// Owns reports whether a process belongs to the unit. No means that the unit has no processes.
 	Owns(ctx context.Context, unit string, pid int) (cluster.Tri, error)

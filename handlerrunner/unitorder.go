@@ -96,7 +96,7 @@ func isTrigger(unit string) bool {
 	return slices.Contains([]string{".socket", ".path", ".timer"}, path.Ext(unit))
 }
 
-// waitForParts waits for the units that are PartOf= the stopped units, and for their parts. systemd
+// waitForParts waits for the units that stop with the stopped units, and for their parts. systemd
 // stops them too, but in jobs of their own. polkit does not let this user stop or kill them.
 func (u *appUnits) waitForParts(ctx context.Context, stopped []string) error {
 	var errs []error

@@ -62,7 +62,7 @@ type Definition struct {
 	Masked bool `json:"masked,omitempty"` // systemd refuses to start it
 
 	After []string `json:"after,omitempty"` // the units that it starts after, and stops before
-	Parts []string `json:"parts,omitempty"` // the loaded units that are PartOf= it
+	Parts []string `json:"parts,omitempty"` // the loaded units that its stop stops too
 	Wants []string `json:"wants,omitempty"` // the units that its start starts too
 	Needs []string `json:"needs,omitempty"` // those of Wants without which it does not start
 

@@ -373,24 +373,17 @@ func definitionOf(properties map[string]any) Definition {
 	dir, _ := properties["WorkingDirectory"].(string)
 	d.Dir = strings.TrimPrefix(dir, "!") // systemd marks one that may be missing
 	d.After, _ = properties["After"].([]string)
-	d.Parts, _ = properties["ConsistsOf"].([]string)
-	wants, _ := properties["Wants"].([]string)
-	requires, _ := properties["Requires"].([]string)
-	bindsTo, _ := properties["BindsTo"].([]string)
-	d.Needs = slices.Concat(requires, bindsTo)
-	d.Wants = slices.Concat(wants, d.Needs)
+	d.Parts = related(properties, "ConsistsOf", "RequiredBy", "BoundBy", "PropagatesStopTo")
+	d.Needs = related(properties, "Requires", "BindsTo")
+	d.Wants = related(properties, "Wants", "Requires", "BindsTo")
 	d.Persistent, _ = properties["Persistent"].(bool)
-	triggers, _ := properties["Triggers"].([]string)
-	d.Leaves = slices.Clone(triggers)
+	d.Leaves = related(properties, "Triggers")
 	if path.Ext(d.Name) == ".target" {
 		d.Leaves = slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(d.Wants))), func(unit string) bool {
 			return !slices.Contains([]string{".service", ".socket", ".timer", ".path"}, path.Ext(unit))
 		})
 	}
-	for _, dependency := range []string{"ConsistsOf", "RequiredBy", "BoundBy", "PropagatesStopTo"} {
-		stops, _ := properties[dependency].([]string)
-		d.Leaves = slices.DeleteFunc(d.Leaves, func(unit string) bool { return slices.Contains(stops, unit) })
-	}
+	d.Leaves = slices.DeleteFunc(d.Leaves, func(unit string) bool { return slices.Contains(d.Parts, unit) })
 	if starts, _ := properties["ExecStart"].([][]any); len(starts) > 0 && len(starts[0]) > 1 {
 		program, _ := starts[0][0].(string)
 		if argv, _ := starts[0][1].([]string); len(argv) > 0 {
@@ -398,6 +391,15 @@ func definitionOf(properties map[string]any) Definition {
 		}
 	}
 	return d
+}
+
+// related returns a new slice with the units that these properties list.
+func related(properties map[string]any, dependencies ...string) (units []string) {
+	for _, dependency := range dependencies {
+		listed, _ := properties[dependency].([]string)
+		units = append(units, listed...)
+	}
+	return units
 }
 
 // Enable makes units start when the host boots. It does not start them now.

@@ -110,6 +110,16 @@ func TestDefinitionOf(t *testing.T) {
 	}
 }
 
+// The daemons of Debian's jabberd2 have BindsTo= on jabberd.service, which runs nothing.
+func TestPartsAreAllUnitsThatStopWithAUnit(t *testing.T) {
+	for _, dependency := range []string{"ConsistsOf", "BoundBy", "RequiredBy", "PropagatesStopTo"} {
+		d := definitionOf(map[string]any{dependency: []string{"sm.service"}, "WantedBy": []string{"web.service"}})
+		if !slices.Equal(d.Parts, []string{"sm.service"}) {
+			t.Errorf("%s: got %q", dependency, d.Parts)
+		}
+	}
+}
+
 func TestAMaskedUnit(t *testing.T) {
 	for state, want := range map[string]bool{"masked": true, "loaded": false} {
 		if got := definitionOf(map[string]any{"LoadState": state}).Masked; got != want {
