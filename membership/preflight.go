@@ -68,7 +68,7 @@ func CheckUnits(ctx context.Context, h *node.Host) error {
 			return err
 		}
 		problems = append(problems, checkNoAlias(unit, d), checkTrigger(unit, d, listed, h.Config.Postgres.Unit), checkWants(unit, d, listed))
-		problems = append(problems, checkSockets(ctx, units.Definition, unit, d))
+		problems = append(problems, checkSockets(ctx, units.Definition, unit, d), checkStarters(ctx, units.Definition, unit, d, listed))
 		if slices.Contains(listed.Leader, unit) && d.RunsDocker() {
 			problems = append(problems, checkContainers(unit, d, restartingContainers(ctx, h)))
 		}
@@ -135,6 +135,31 @@ func checkSockets(ctx context.Context, define func(context.Context, string) (ser
 		}
 	}
 	return nil
+}
+
+// checkStarters refuses a leader unit that an enabled unit outside the lists starts. It would run
+// on a standby after each boot. The listed units have checks of their own.
+func checkStarters(ctx context.Context, define func(context.Context, string) (services.Definition, error),
+	unit string, d services.Definition, listed config.Services) error {
+	if !slices.Contains(listed.Leader, unit) {
+		return nil
+	}
+	var enabled []string
+	for _, starter := range slices.Compact(slices.Sorted(slices.Values(d.Starters))) {
+		if slices.ContainsFunc(listed.Units(), func(u string) bool { return cluster.UnitName(u) == starter }) {
+			continue
+		}
+		if s, _ := define(ctx, starter); s.Enabled {
+			enabled = append(enabled, starter)
+		}
+	}
+	if len(enabled) == 0 {
+		return nil
+	}
+	return fmt.Errorf("after a boot, systemd would start the leader unit %s on a standby too, through %s; "+
+		"run 'sudo systemctl disable %s', and list the application's own units under leader: in understudy.yaml. "+
+		"If one must run on every host, remove its dependency on %[1]s instead",
+		unit, strings.Join(enabled, ", "), strings.Join(enabled, " "))
 }
 
 // checkTrigger refuses a timer, socket, path or target under leader whose work could run on two

@@ -1,6 +1,7 @@
 package membership
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"strings"
@@ -106,6 +107,26 @@ func TestAnAlwaysUnitMustNotStartALeaderUnit(t *testing.T) {
 	} {
 		err := checkWants(c.unit, services.Definition{Wants: []string{"sysinit.target", c.wants}}, listed)
 		if (err != nil) != c.refused {
+			t.Errorf("%+v: got %v", c, err)
+		}
+	}
+}
+
+// Debian's jabberd.service is disabled, but its enabled daemons start it.
+func TestAnEnabledUnitMustNotStartALeaderUnit(t *testing.T) {
+	listed := config.Services{Always: []string{"web"}, Leader: []string{"chat", "store"}}
+	define := func(_ context.Context, unit string) (services.Definition, error) {
+		return services.Definition{Enabled: unit != "manual.service"}, nil
+	}
+	for _, c := range []struct{ unit, starters, advice string }{
+		{"chat", "sm.service c2s.service manual.service sm.service", "disable c2s.service sm.service'"},
+		{"chat", "chat.socket", "disable chat.socket'"},
+		{"chat", "manual.service", ""},
+		{"chat", "store.service", ""},
+		{"web", "nginx.service", ""},
+	} {
+		err := checkStarters(t.Context(), define, c.unit, services.Definition{Starters: strings.Fields(c.starters)}, listed)
+		if (err != nil) != (c.advice != "") || err != nil && !strings.Contains(err.Error(), c.advice) {
 			t.Errorf("%+v: got %v", c, err)
 		}
 	}

@@ -66,6 +66,10 @@ type Definition struct {
 	Wants []string `json:"wants,omitempty"` // the units that its start starts too
 	Needs []string `json:"needs,omitempty"` // those of Wants without which it does not start
 
+	// Starters has the loaded units that start it: with their own start, or as its socket, timer
+	// or path.
+	Starters []string `json:"starters,omitempty"`
+
 	// Leaves has the units that this timer, socket, path or target starts, and that its stop leaves
 	// running. Those of a target lack what it only waits for, such as mounts and other targets.
 	Leaves     []string `json:"leaves,omitempty"`

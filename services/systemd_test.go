@@ -120,6 +120,15 @@ func TestPartsAreAllUnitsThatStopWithAUnit(t *testing.T) {
 	}
 }
 
+func TestStarters(t *testing.T) {
+	for _, dependency := range []string{"WantedBy", "RequiredBy", "BoundBy", "UpheldBy", "TriggeredBy"} {
+		d := definitionOf(map[string]any{dependency: []string{"sm.service"}, "ConsistsOf": []string{"web.service"}})
+		if !slices.Equal(d.Starters, []string{"sm.service"}) {
+			t.Errorf("%s: got %q", dependency, d.Starters)
+		}
+	}
+}
+
 func TestAMaskedUnit(t *testing.T) {
 	for state, want := range map[string]bool{"masked": true, "loaded": false} {
 		if got := definitionOf(map[string]any{"LoadState": state}).Masked; got != want {
