@@ -64,6 +64,7 @@ type Handler struct {
 	background  *background
 	wakeup      chan struct{}
 	failedAt    time.Time   // when this node last stopped being active without a hand-over
+	owesFence   bool        // the driver has disarmed the dead man's switch, and has not fenced yet
 	hasLeft     atomic.Bool // this node has left Consul
 	hasObserved atomic.Bool // the driver has observed the node at least once
 }
@@ -121,7 +122,7 @@ func New(options Options) (*Handler, error) {
 }
 
 // Run drives the node until ctx ends. It leaves PostgreSQL, the units and the lock as they are, for
-// the next process.
+// the next process. It leaves an unfinished fence to consul-watcher.
 func (h *Handler) Run(ctx context.Context) error {
 	h.resume(ctx)
 	defer h.background.Wait()
@@ -140,6 +141,8 @@ func (h *Handler) Run(ctx context.Context) error {
 	defer ticker.Stop()
 	defer h.lease.stopRenewing()
 	defer h.task.cancel()
+	// The next process may never come, or may exit before its first round, as when a port is taken.
+	defer func() { h.lease.armDeadmanIf(time.Now(), func() bool { return h.owesFence }) }()
 	for ctx.Err() == nil {
 		select {
 		case <-h.wakeup: // first, so that the simulator's order does not depend on chance
@@ -237,6 +240,7 @@ func (h *Handler) step(ctx context.Context) {
 			fenceFailed = fenceFailed || a == cluster.Fence
 		}
 	}
+	h.owesFence = h.owesFence && (fenceFailed || ctx.Err() != nil)
 	// After a failed fence, the lock is released in a later round. A pending promotion denies clients.
 	if d.To != cluster.Active && d.To != cluster.Promoting && (h.db.cached().Primary == cluster.No || o.Running == cluster.No) {
 		h.lease.release(ctx)
@@ -307,6 +311,7 @@ func (h *Handler) enter(d cluster.Decision) {
 	// This process now fences the node itself. Disarm last: the writes above may hang on the disk.
 	switch {
 	case d.To == cluster.Fenced:
+		h.owesFence = true
 		h.lease.beginFence()
 	case d.To == cluster.ActiveMinority:
 		h.minority.renewDeadman()

@@ -134,3 +134,35 @@ func TestSwitchIsDisarmedAfterTheLastWrite(t *testing.T) {
 		t.Error("the switch stays armed, and would spoil the fast shutdown")
 	}
 }
+
+type silentStore struct{ Store }
+
+func (silentStore) Watch(ctx context.Context, _ func(cluster.View, bool)) error {
+	<-ctx.Done()
+	return nil
+}
+
+// A handler-runner that cannot listen exits before its first round, and so does each later one. The
+// first must not leave the switch disarmed. The later ones must not kill the standby again.
+func TestSwitchFiresIfTheDriverEndsBeforeItsFence(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "state.json")
+	if err := statefile.Write(file, savedState{State: cluster.Active, LockEpoch: 3}); err != nil {
+		t.Fatal(err)
+	}
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	for start, want := range []bool{true, false} {
+		var deadline time.Time
+		h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Store: silentStore{}, Journal: noJournal{},
+			Hold: func(until time.Time) { deadline = until }, Log: slog.New(slog.DiscardHandler)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := h.Run(ended); err != nil {
+			t.Fatal(err)
+		}
+		if fires := !deadline.IsZero() && !deadline.After(time.Now()); fires != want {
+			t.Errorf("after start %d, the switch fires: %t, want %t", start+1, fires, want)
+		}
+	}
+}
