@@ -240,5 +240,5 @@ func (e *Engine) unmerged(role roleState, peers map[string]comparison) (list []c
 func lostIndexCondition(name string) condition {
 	return condition{key: "lost index " + name, message: fmt.Sprintf(
 		"the last files that were written on %s may be missing, because it came back without its index. "+
-			"Look for them with 'understudy files versions PATH' and 'understudy files conflicts'", name)}
+			"Look for them with 'understudy files versions PATH' and 'understudy files conflicts'. This warning ends after an hour", name)}
 }
