@@ -162,3 +162,23 @@ func TestApplyContinuesAfterADatabaseThatWasCreatedAgain(t *testing.T) {
 		t.Errorf("%d applied, conflicts %q; want one of each", r.Applied, got)
 	}
 }
+
+// Neither must a database that only one side has: the winner has dropped it, or the loser has
+// created it.
+func TestApplyContinuesAfterAMissingDatabase(t *testing.T) {
+	t.Parallel()
+	loser, winner, fork := newDiverged(t, "127.62.16.7", "create database copy")
+	loser.sql(t, "create database made")
+	for _, database := range []string{"copy", "made"} {
+		loser.sqlIn(t, database, "create table notes (id serial primary key)")
+		loser.sqlIn(t, database, "insert into notes default values")
+	}
+	loser.sql(t, "insert into keyed values (100)")
+	loser.Kill(t)
+	winner.sql(t, "drop database copy")
+	dir := t.TempDir()
+	r := winner.apply(t, loser.export(t, fork, dir), dir, true)
+	if got := conflictsOf(r); r.Applied != 1 || len(got) != 1 || !strings.Contains(got[0], "insert notes: the database is missing") {
+		t.Errorf("%d applied, conflicts %q; want one of each", r.Applied, got)
+	}
+}

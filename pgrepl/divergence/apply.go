@@ -36,6 +36,14 @@ type Conflict struct {
 // BreaksReferences reports whether there are Risks.
 func (r Report) BreaksReferences() bool { return len(r.Risks) > 0 }
 
+// skipDatabase reports all changes of a database as conflicts. No row of it is applied, so none can
+// break a reference.
+func (r *Report) skipDatabase(changes []Change, reason string) {
+	for _, c := range changes {
+		r.Conflicts = append(r.Conflicts, Conflict{c, reason})
+	}
+}
+
 // keyLeftOut is the risk of a conflict in a change that gives a row a new key. Other changes may
 // refer to that key. Foreign keys cannot tell which, because many applications declare none.
 const keyLeftOut = "an insert or a change of a key is left out"
@@ -109,7 +117,7 @@ var settings = map[string]string{
 }
 
 // SQLSTATE codes.
-const deadlockDetected, lockNotAvailable = "40P01", "55P03"
+const deadlockDetected, lockNotAvailable, unknownDatabase = "40P01", "55P03", "3D000"
 
 // AppliedTable is the schema and name of the table in which Apply records its changes.
 var AppliedTable = [2]string{"understudy", "applied"}
@@ -118,6 +126,10 @@ var errDryRun = errors.New("rolled back")
 
 func applyTo(ctx context.Context, s Summary, db string, changes []Change, connect Connect, o Options, r *Report) error {
 	c, err := connect(ctx, db, settings)
+	if pg, ok := errors.AsType[*pgconn.PgError](err); ok && pg.Code == unknownDatabase {
+		r.skipDatabase(changes, "the database is missing")
+		return nil
+	}
 	if err != nil {
 		return err
 	}
@@ -131,11 +143,9 @@ func applyTo(ctx context.Context, s Summary, db string, changes []Change, connec
 		return err
 	}
 	// A role with CREATEDB can swap the names of its databases, and so pass its rows off as another
-	// owner's. No row of this database is applied, so none can break a reference.
+	// owner's.
 	if exported, known := s.DatabaseOIDs[db]; known && oid != exported {
-		for _, change := range changes {
-			r.Conflicts = append(r.Conflicts, Conflict{change, "another database has this name now"})
-		}
+		r.skipDatabase(changes, "another database has this name now")
 		return nil
 	}
 	report := *r
