@@ -87,8 +87,8 @@ func (s Switch) Release() error {
 func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context.Context) error) {
 	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; {
 		pause = pollInterval
+		now, clockErr := sinceBoot() // first, or a stall here would make a renewed deadline look over
 		until, held, err := s.Deadline()
-		now, clockErr := sinceBoot()
 		if err != nil || clockErr != nil || !held {
 			continue
 		}
