@@ -149,7 +149,7 @@ func checkStarters(ctx context.Context, define func(context.Context, string) (se
 		if slices.ContainsFunc(listed.Units(), func(u string) bool { return cluster.UnitName(u) == starter }) {
 			continue
 		}
-		if s, _ := define(ctx, starter); s.Enabled {
+		if s, _ := define(ctx, starter); s.Enabled && !followsLeaderUnits(ctx, define, starter, listed) {
 			enabled = append(enabled, starter)
 		}
 	}
@@ -160,6 +160,30 @@ func checkStarters(ctx context.Context, define func(context.Context, string) (se
 		"run 'sudo systemctl disable %s', and list the application's own units under leader: in understudy.yaml. "+
 		"If one must run on every host, remove its dependency on %[1]s instead",
 		unit, strings.Join(enabled, ", "), strings.Join(enabled, " "))
+}
+
+// followsLeaderUnits reports whether only leader units start a unit, directly or through others.
+// With WantedBy= on one of them, a unit counts as enabled, although no boot starts it.
+func followsLeaderUnits(ctx context.Context, define func(context.Context, string) (services.Definition, error),
+	unit string, listed config.Services) bool {
+	follows := false
+	for i, units := 0, []string{unit}; i < len(units); i++ {
+		isThis := func(u string) bool { return cluster.UnitName(u) == units[i] }
+		if slices.ContainsFunc(listed.Leader, isThis) {
+			follows = true
+			continue
+		}
+		d, _ := define(ctx, units[i])
+		if len(d.Starters) == 0 || filepath.Ext(units[i]) == ".target" || slices.ContainsFunc(listed.Always, isThis) {
+			return false
+		}
+		for _, starter := range d.Starters {
+			if !slices.Contains(units, starter) {
+				units = append(units, starter)
+			}
+		}
+	}
+	return follows
 }
 
 // checkTrigger refuses a timer, socket, path or target under leader whose work could run on two

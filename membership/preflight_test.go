@@ -132,6 +132,29 @@ func TestAnEnabledUnitMustNotStartALeaderUnit(t *testing.T) {
 	}
 }
 
+// A unit with WantedBy= on a leader unit counts as enabled, but no boot starts it.
+func TestAUnitThatOnlyLeaderUnitsStartMayNeedOne(t *testing.T) {
+	listed := config.Services{Always: []string{"web"}, Leader: []string{"app.target", "store"}}
+	starters := map[string]string{
+		"sidecar.service":   "store.service",
+		"worker.service":    "app.target mailer.service",
+		"mailer.service":    "app.target worker.service",
+		"both.service":      "app.target multi-user.target",
+		"multi-user.target": "both.service",
+		"proxy.service":     "web.service",
+		"web.service":       "store.service",
+	}
+	define := func(_ context.Context, unit string) (services.Definition, error) {
+		return services.Definition{Enabled: true, Starters: strings.Fields(starters[unit])}, nil
+	}
+	for starter, refused := range map[string]bool{"sidecar.service": false, "worker.service": false, "both.service": true, "proxy.service": true} {
+		err := checkStarters(t.Context(), define, "store", services.Definition{Starters: []string{starter}}, listed)
+		if (err != nil) != refused {
+			t.Errorf("%s: got %v", starter, err)
+		}
+	}
+}
+
 func TestCheckContainers(t *testing.T) {
 	d := services.Definition{Command: []string{"/usr/bin/docker", "compose", "up"}, Dir: "/srv/shop"}
 	restarting := []services.Container{{Name: "portainer", Policy: "always"}, {Name: "shop-worker-1", Policy: "always", Project: "/srv/shop"}}
