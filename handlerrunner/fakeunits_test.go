@@ -101,6 +101,13 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 		return err
 	}
 	u.h.w.mu.Lock()
+	if unit == pgUnit && u.h.killInFence {
+		defer u.h.w.mu.Unlock()
+		u.h.killedInFence.Store(true)
+		u.h.handler = nil
+		u.h.stop()
+		return ctx.Err()
+	}
 	hangs := unit == pgUnit && u.run(unit) && (u.h.pg.hangs || u.h.pg.frozen)
 	if u.stuck[unit] && u.run(unit) || u.refuses {
 		u.h.w.mu.Unlock()

@@ -9,7 +9,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -22,9 +21,6 @@ const (
 	lockTimeout = 2 * time.Second
 	// failoverTime is how long an election and a promotion usually take at most.
 	failoverTime = time.Second
-	// fenceTimeout bounds the fast shutdown of a node that has lost its lease. It is short, because
-	// the shutdown waits for standbys that may be unreachable.
-	fenceTimeout = time.Second
 )
 
 // Handler is the driver of one node. Its exported methods may be called from any goroutine.
@@ -64,7 +60,6 @@ type Handler struct {
 	background  *background
 	wakeup      chan struct{}
 	failedAt    time.Time   // when this node last stopped being active without a hand-over
-	owesFence   bool        // the driver has disarmed the dead man's switch, and has not fenced yet
 	hasLeft     atomic.Bool // this node has left Consul
 	hasObserved atomic.Bool // the driver has observed the node at least once
 }
@@ -141,8 +136,6 @@ func (h *Handler) Run(ctx context.Context) error {
 	defer ticker.Stop()
 	defer h.lease.stopRenewing()
 	defer h.task.cancel()
-	// The next process may never come, or may exit before its first round, as when a port is taken.
-	defer func() { h.lease.armDeadmanIf(time.Now(), func() bool { return h.owesFence }) }()
 	for ctx.Err() == nil {
 		select {
 		case <-h.wakeup: // first, so that the simulator's order does not depend on chance
@@ -218,6 +211,7 @@ func (h *Handler) step(ctx context.Context) {
 		h.task.cancel()
 		h.enter(d)
 	}
+	h.setDeadman(o.State, d) // after enter, whose writes may hang on the disk
 	if o.State == cluster.Active && d.To == cluster.Fenced && !o.View.Leader.HandingOver {
 		h.failedAt = time.Now()
 	}
@@ -229,18 +223,7 @@ func (h *Handler) step(ctx context.Context) {
 		h.lease.bind(try) // only the checks end the wait for a server that has frozen since
 		cancel()
 	}
-	fenceFailed := false
-	for _, a := range d.Do {
-		// The lock must not be released while PostgreSQL may be open. No later round stops all units.
-		if fenceFailed && a != cluster.StopAllUnits {
-			continue
-		}
-		if err := h.act(ctx, a, o); err != nil {
-			h.Log.Warn("action failed", "action", string(a), "state", string(d.To), "epoch", o.View.Elected.Epoch, "error", err)
-			fenceFailed = fenceFailed || a == cluster.Fence
-		}
-	}
-	h.owesFence = h.owesFence && (fenceFailed || ctx.Err() != nil)
+	h.actOn(ctx, d, o)
 	// After a failed fence, the lock is released in a later round. A pending promotion denies clients.
 	if d.To != cluster.Active && d.To != cluster.Promoting && (h.db.cached().Primary == cluster.No || o.Running == cluster.No) {
 		h.lease.release(ctx)
@@ -308,14 +291,24 @@ func (h *Handler) enter(d cluster.Decision) {
 	h.Log.Info("state", "from", string(from), "to", string(d.To), "reason", d.Reason, "detail", d.Detail, "epoch", epoch)
 	h.Journal.Write(cluster.EventState, epoch, fmt.Sprintf("%s is %s: %s", h.Node, d.To, d.Reason),
 		cluster.StateChange{From: from, To: d.To, Detail: d.Detail})
-	// This process now fences the node itself. Disarm last: the writes above may hang on the disk.
-	switch {
-	case d.To == cluster.Fenced:
-		h.owesFence = true
-		h.lease.beginFence()
-	case d.To == cluster.ActiveMinority:
-		h.minority.renewDeadman()
-	case d.To != cluster.Promoting && d.To != cluster.Active:
+}
+
+// actOn does the actions of a decision.
+func (h *Handler) actOn(ctx context.Context, d cluster.Decision, o cluster.Observation) {
+	fenceFailed := false
+	for _, a := range d.Do {
+		// The lock must not be released while PostgreSQL may be open. No later round stops all units.
+		if fenceFailed && a != cluster.StopAllUnits {
+			continue
+		}
+		if err := h.act(ctx, a, o); err != nil {
+			h.Log.Warn("action failed", "action", string(a), "state", string(d.To), "epoch", o.View.Elected.Epoch, "error", err)
+			fenceFailed = fenceFailed || a == cluster.Fence
+		} else if a == cluster.Fence && fencesNode(d) {
+			h.lease.extendForFence(actionTimeout) // the leader units are next
+		}
+	}
+	if fencesNode(d) && !fenceFailed && ctx.Err() == nil {
 		h.lease.disarmDeadman()
 	}
 }
@@ -370,30 +363,6 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 		return fmt.Errorf("no such action: %s", a)
 	}
 	return nil
-}
-
-// fence stops PostgreSQL. The leader units normally stop after it, by an action of their own. But a
-// server whose disk hangs outlives SIGKILL, and a successor starts those units meanwhile. So their
-// stop begins when the server is killed, or the fence fails. The driver does not wait for it.
-func (h *Handler) fence(ctx context.Context) error {
-	timeout := fenceTimeout
-	if h.db.silent { // after a thaw, it would answer reads before it begins a fast shutdown
-		timeout = 0
-	}
-	stopLeaderUnits := sync.OnceFunc(func() {
-		h.background.Go(func() {
-			ctx, cancel := context.WithTimeout(h.background.ctx, actionTimeout)
-			defer cancel()
-			if err := h.units.stop(ctx, h.LeaderUnits); err != nil {
-				h.Log.Warn("leader units not stopped during the fence", "error", err)
-			}
-		})
-	})
-	err := h.db.fenceWith(ctx, timeout, stopLeaderUnits)
-	if err != nil {
-		stopLeaderUnits()
-	}
-	return err
 }
 
 // startUnits waits for a slow systemd at most until the lease ends, or for startWait if that is

@@ -190,12 +190,13 @@ func (k *leaseKeeper) armDeadmanIf(until time.Time, needed func() bool) {
 	}
 }
 
-// beginFence disarms the dead man's switch for the rest of this lease.
-func (k *leaseKeeper) beginFence() {
+// extendForFence gives the driver time to fence the node itself. The renewals of this lease no
+// longer move the dead man's switch.
+func (k *leaseKeeper) extendForFence(d time.Duration) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.fencing = true
-	k.armDeadman(time.Time{})
+	k.armDeadman(time.Now().Add(d))
 }
 
 // renewal is the result of one attempt to extend the lease.

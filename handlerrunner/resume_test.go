@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -112,29 +111,6 @@ func TestPromiseIsSavedBeforeItIsGiven(t *testing.T) {
 	}
 }
 
-// A write to a disk that hangs never returns. So the dead man's switch must stay armed until the
-// driver has written all that comes before the fence.
-func TestSwitchIsDisarmedAfterTheLastWrite(t *testing.T) {
-	var log strings.Builder
-	file, disarmed := filepath.Join(t.TempDir(), "state.json"), false
-	hold := func(until time.Time) {
-		disarmed = until.IsZero()
-		if saved, _ := statefile.Read[savedState](file); saved.State != cluster.Fenced {
-			t.Error("the switch is disarmed before the state is saved")
-		}
-		if !strings.Contains(log.String(), "to=fenced") {
-			t.Error("the switch is disarmed before the state is logged")
-		}
-	}
-	h, err := New(Options{Node: "a", State: file, Journal: noJournal{}, Hold: hold, Log: slog.New(slog.NewTextHandler(&log, nil))})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if h.enter(cluster.Decision{To: cluster.Fenced}); !disarmed {
-		t.Error("the switch stays armed, and would spoil the fast shutdown")
-	}
-}
-
 type silentStore struct{ Store }
 
 func (silentStore) Watch(ctx context.Context, _ func(cluster.View, bool)) error {
@@ -142,27 +118,21 @@ func (silentStore) Watch(ctx context.Context, _ func(cluster.View, bool)) error 
 	return nil
 }
 
-// A handler-runner that cannot listen exits before its first round, and so does each later one. The
-// first must not leave the switch disarmed. The later ones must not kill the standby again.
-func TestSwitchFiresIfTheDriverEndsBeforeItsFence(t *testing.T) {
+// A handler-runner that cannot listen exits before its first round. The deadline of the former
+// process must stand, so that consul-watcher fences the node.
+func TestSwitchStaysIfTheDriverEndsBeforeItsFirstRound(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
 	if err := statefile.Write(file, savedState{State: cluster.Active, LockEpoch: 3}); err != nil {
 		t.Fatal(err)
 	}
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	for start, want := range []bool{true, false} {
-		var deadline time.Time
-		h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Store: silentStore{}, Journal: noJournal{},
-			Hold: func(until time.Time) { deadline = until }, Log: slog.New(slog.DiscardHandler)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := h.Run(ended); err != nil {
-			t.Fatal(err)
-		}
-		if fires := !deadline.IsZero() && !deadline.After(time.Now()); fires != want {
-			t.Errorf("after start %d, the switch fires: %t, want %t", start+1, fires, want)
-		}
+	h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Store: silentStore{}, Journal: noJournal{},
+		Hold: func(until time.Time) { t.Errorf("the switch is set to %v", until) }, Log: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := h.Run(ended); err != nil {
+		t.Fatal(err)
 	}
 }

@@ -179,6 +179,7 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 var quickCommands = map[string]func(*world, *host, []string) error{
 	"kill":          func(_ *world, h *host, _ []string) error { h.cutPower(); return nil },
 	"recycle":       func(_ *world, h *host, _ []string) error { h.pg.recycled = true; return nil },
+	"kill-in-fence": func(_ *world, h *host, _ []string) error { h.killInFence = true; return nil },
 	"kill-at":       func(_ *world, h *host, args []string) error { h.dieAt = args[0]; return nil },
 	"kill-postgres": func(_ *world, h *host, _ []string) error { h.pg.stop(false); return nil },
 	"in-batch":      func(_ *world, h *host, _ []string) error { h.pg.inBatch = true; return nil },

@@ -75,6 +75,9 @@ type host struct {
 	cutFrom   *host  // only the link to that host is broken
 	hangAt    string // the kind of event at which its disk hangs
 
+	killInFence   bool        // SIGKILL hits the handler when it is about to stop PostgreSQL
+	killedInFence atomic.Bool // it has; the handler can no longer change the dead man's switch
+
 	seemsAlive bool // the probes of the others have not missed it yet
 
 	dead        bool          // no power
@@ -263,6 +266,9 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 // hold stands for the dead man's switch and for consul-watcher, which kills PostgreSQL.
 func (h *host) hold(until time.Time) {
 	const grace = 150 * time.Millisecond // of consul-watcher
+	if h.killedInFence.Load() {
+		return
+	}
 	next := time.AfterFunc(time.Until(until)+grace, func() {
 		h.w.mu.Lock()
 		defer h.w.mu.Unlock()

@@ -3,6 +3,7 @@ package e2e
 import (
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"syscall"
 	"testing"
@@ -128,6 +129,35 @@ func restartWithTypo(t *testing.T, g *testCluster) {
 			return errors.New("its verdict is not majority")
 		}
 		return nil
+	})
+}
+
+// restartWithPortTaken restarts the active node's handler-runner while another program has its
+// port. Each new process exits at once, so consul-watcher must fence the node.
+func restartWithPortTaken(t *testing.T, g *testCluster) {
+	const unit = "understudy-handler-runner"
+	before := g.waitHealthy(t, "node1", 3)
+	n, h := g.node(t, before.Active), g.host(t, before.Active)
+	init := services.NewExec(config.Paths(n.Root).InitSocket())
+	g.underWrites(t, func() {
+		if err := init.Stop(limited(t), unit); err != nil {
+			t.Fatal(err)
+		}
+		other, err := net.Listen("tcp", config.ListenOn(h.Record.Node.Address, h.Config.Status.Listen))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer other.Close()
+		if err := init.Start(limited(t), unit); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the former active node is fenced", func() error {
+			if alive(n.Pids["notes-worker"]) || alive(n.Pids["postgres"]) {
+				return errors.New("its worker or its primary runs")
+			}
+			return nil
+		})
+		g.waitFailover(t, before)
 	})
 }
 

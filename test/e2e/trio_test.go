@@ -60,6 +60,7 @@ func TestTrio(t *testing.T) {
 		{"handler-runner freezes", handlerFreezes},
 		{"the daemons are stopped", daemonsStop},
 		{"a restart with a typo", restartWithTypo},
+		{"a restart with a port that is taken", restartWithPortTaken},
 		{"the active node is shut down", shutDown},
 		{"the cluster is paused", pauseAndResume},
 		{"PostgreSQL runs outside its unit", outsideUnit},
