@@ -214,6 +214,21 @@ func normalize(files []cluster.FileVersion) []cluster.FileVersion {
 	return files
 }
 
+// maxPath leaves room for the directory that a restore puts before each path. Linux accepts 4095
+// bytes in all.
+const maxPath = 3800
+
+// checkPathLengths returns an error if a restore may be unable to unpack one of the files.
+func checkPathLengths(files []cluster.FileVersion) error {
+	for _, f := range files {
+		if len(f.Path) > maxPath {
+			return fmt.Errorf("the backup is saved, but a path of more than %d bytes can make its restore fail; "+
+				"shorten or delete the one that begins with %.200q", maxPath, f.Path)
+		}
+	}
+	return nil
+}
+
 // CheckRoom returns an error unless files fit into a directory. Its disk may be the database's.
 func CheckRoom(dir string, files []cluster.FileVersion) error {
 	var size int64

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -41,6 +42,27 @@ func TestBackupHasPathsThatWereAddedLater(t *testing.T) {
 		if !slices.ContainsFunc(saved, func(f cluster.FileVersion) bool { return f.Path == p }) {
 			t.Errorf("the backup lacks %s", p)
 		}
+	}
+}
+
+// The application can create a path that restic saves, but that a restore cannot unpack.
+func TestBackupReportsAPathThatIsTooLongForARestore(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.116")
+	layout := n.host.Layout
+	deep := layout.Root + "/uploads" + strings.Repeat("/"+strings.Repeat("d", 99), 39)
+	must(t, errors.Join(os.MkdirAll(deep, 0o755), os.MkdirAll(filepath.Dir(layout.Config), 0o755), os.MkdirAll(layout.Run, 0o755)))
+	must(t, os.WriteFile(layout.Config, []byte("files: [{path: /uploads}]\n"), 0o644))
+	must(t, statefile.Write(layout.Files(), cluster.FilesReport{Complete: cluster.Yes, PID: os.Getpid(), At: time.Now().Add(time.Hour)}))
+	n.task.view.Info = &n.host.Record.Info
+
+	before := len(n.repo.mustList(t).Files)
+	_, err := n.backUpFiles(t.Context(), n.repo, Contents{}, n.task)
+	if text := errorText(err); !strings.Contains(text, `"/uploads/ddd`) || len(text) > 500 {
+		t.Errorf("the backup ends with %q", text)
+	}
+	if made := len(n.repo.mustList(t).Files) - before; made != 1 {
+		t.Errorf("it has made %d backups, want 1", made)
 	}
 }
 

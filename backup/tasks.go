@@ -215,7 +215,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if _, err := Request(ctx, r.reg, backups.WAL); err != nil { // so that the database reaches that time too
 		return "", err
 	}
-	return cluster.Plural(len(files), "file"), r.expireUnlessHeld(ctx, repo, contents, t)
+	return cluster.Plural(len(files), "file"), cmp.Or(r.expireUnlessHeld(ctx, repo, contents, t), checkPathLengths(files))
 }
 
 // position returns the end of the local WAL, or zero if the database does not answer.

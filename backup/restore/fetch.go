@@ -81,6 +81,11 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 	var paths []cluster.FilePath
 	byPath := map[cluster.FilePath]cluster.FileVersion{}
 	for _, f := range to.lacks(files) {
+		if isTooLong(to.unpackDir(), f.Path) {
+			p.Show.Note(fmt.Sprintf("warning: the path that begins with %.200q is too long to unpack, so it counts as damaged", f.Path))
+			damaged = append(damaged, f.Path)
+			continue
+		}
 		paths, byPath[f.Path] = append(paths, f.Path), f
 	}
 	queue := slices.Collect(slices.Chunk(paths, maxNames))
@@ -106,7 +111,7 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 // unpack restores paths of a backup, or all of it, and stages the files. It takes nothing from a
 // run of restic that fails, because a damaged file can have its full size.
 func (p *past) unpack(ctx context.Context, id string, paths []cluster.FilePath, files []cluster.FileVersion, to stage) error {
-	dir := filepath.Join(string(to), "backup")
+	dir := to.unpackDir()
 	defer os.RemoveAll(dir)
 	if err := os.RemoveAll(dir); err != nil {
 		return err

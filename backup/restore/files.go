@@ -46,6 +46,12 @@ func (s stage) has(f cluster.FileVersion) bool {
 	return f.Mode.IsDir() || err == nil && (info.Size() == f.Size || !f.Mode.IsRegular())
 }
 
+// unpackDir is where restic unpacks a backup.
+func (s stage) unpackDir() string { return filepath.Join(string(s), "backup") }
+
+// isTooLong reports whether Linux refuses the path of a file below dir.
+func isTooLong(dir string, p cluster.FilePath) bool { return len(dir)+len(p) >= unix.PathMax }
+
 func (s stage) versionsFile() string { return filepath.Join(string(s), "versions.json") }
 
 // versions returns the versions whose content is in the stage. Their nodes may have pruned them.
@@ -238,6 +244,17 @@ func install(dir string, changes backups.Changes, from stage, keep string, progr
 // keptLinks is the directory among the copies that has a plain file with the target of each link.
 // Root would follow a real link, and the application chooses where that leads.
 const keptLinks = "symbolic-links"
+
+// checkKeepable returns an error if keepCopy would fail for the length of a path.
+func checkKeepable(keep string, changes backups.Changes) error {
+	for _, f := range slices.Concat(changes.Remove, changes.Replace) {
+		if !f.Mode.IsDir() && isTooLong(filepath.Join(keep, keptLinks), f.Path) {
+			return fmt.Errorf("cannot keep a copy of the file whose path begins with %.200q, because that path is too long; "+
+				"move or delete it", f.Path)
+		}
+	}
+	return nil
+}
 
 // keepCopy copies a regular file or a link. It keeps the first copy, which a repeated install must
 // not replace.

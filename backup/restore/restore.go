@@ -191,7 +191,7 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if changes, err = j.fetch(ctx, from, changes); err != nil {
 		return err
 	}
-	if err := j.checkReplaceable(changes.Write); err != nil {
+	if err := cmp.Or(j.checkReplaceable(changes.Write), checkKeepable(j.kept().Files, changes)); err != nil {
 		return err
 	}
 	if err := checkRoom(j.Layout.Root, changes, j.stage()); err != nil {
