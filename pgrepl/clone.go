@@ -81,7 +81,10 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 		return err
 	}
 	progress("the clone is complete")
-	return cp.data.prune()
+	if err := cp.data.prune(); err != nil { // after an error, the caller would clone again
+		cp.cfg.Logger.Warn("cannot delete an earlier data directory; delete it by hand", "error", err)
+	}
+	return nil
 }
 
 // isMountRoot reports whether something is mounted on dir, so that dir cannot be renamed. Unlike

@@ -102,3 +102,22 @@ func TestUnfinishedClonesAreNotKept(t *testing.T) {
 		t.Errorf("want only the former directory, got %v", old)
 	}
 }
+
+// An old directory that cannot be deleted does not fail a clone, and does not save the later ones
+// from deletion. The node would otherwise clone until its disk is full.
+func TestCloneOutlivesAnUndeletableDirectory(t *testing.T) {
+	t.Parallel()
+	_, b, clone := newCloneTarget(t)
+	stuck := b.Instance.DataDir + ".old-20000101T000000.000"
+	must(t, os.MkdirAll(filepath.Join(stuck, "saved by root"), 0o755))
+	must(t, os.Chmod(stuck, 0o555))
+	t.Cleanup(func() { _ = os.Chmod(stuck, 0o755) })
+	for i := range 3 {
+		if _, err := clone(); err != nil {
+			t.Errorf("clone %d: %v", i+1, err)
+		}
+	}
+	if old := glob(t, b, ".old-*"); len(old) != 3 || !b.Data.Complete() {
+		t.Errorf("want that directory and the two newest, got %v; complete: %v", old, b.Data.Complete())
+	}
+}

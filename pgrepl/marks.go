@@ -3,6 +3,7 @@ package pgrepl
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -176,11 +177,9 @@ func (d *DataDir) prune() error {
 	slices.Sort(old)
 	for _, dir := range old[:max(0, len(old)-keptOld)] {
 		d.cfg.Logger.Info("deleting an earlier data directory", "dir", dir)
-		if err := d.user.removeAll(dir); err != nil {
-			return fmt.Errorf("delete earlier data directory: %w", err)
-		}
+		err = errors.Join(err, d.user.removeAll(dir))
 	}
-	return nil
+	return err
 }
 
 // globQuote escapes the pattern characters in a path.
