@@ -40,9 +40,10 @@ func (h *host) services(handler *Handler) cluster.ServicesReport {
 
 // applicationCommands are the quick commands for application checks and maintenance.
 var applicationCommands = map[string]func(*world, *host, []string) error{
-	"fail-check": func(_ *world, h *host, args []string) error { h.check.Store(&fakeCheck{fails: args[0]}); return nil },
-	"mask-unit":  func(_ *world, h *host, _ []string) error { h.masked.Store(true); return nil },
-	"pass-check": func(_ *world, h *host, _ []string) error { h.check.Store(&fakeCheck{passesAt: time.Now()}); return nil },
+	"fail-check":   func(_ *world, h *host, args []string) error { h.check.Store(&fakeCheck{fails: args[0]}); return nil },
+	"mask-unit":    func(_ *world, h *host, _ []string) error { h.masked.Store(true); return nil },
+	"pass-check":   func(_ *world, h *host, _ []string) error { h.check.Store(&fakeCheck{passesAt: time.Now()}); return nil },
+	"repair-units": func(_ *world, h *host, _ []string) error { clear(h.units.stuck); return nil },
 	"load": func(_ *world, h *host, args []string) error {
 		d, err := time.ParseDuration(args[0])
 		h.check.Store(&fakeCheck{passesAt: time.Now().Add(d)})

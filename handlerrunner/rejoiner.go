@@ -67,9 +67,11 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	}
 	cause := rewindCause{active.Epoch, state.MinorityTimeline}
 	rewound := r.rewound == cause
-	if rewound && complete && !state.Rebuilt && at.LSN == 0 && r.restarts < recoveryRestarts {
+	// Only the server can tell its position. Either its disk was mounted late, or a rewind found
+	// nothing to do and the restart has failed.
+	if complete && !state.Rebuilt && at.LSN == 0 && (!rewound || r.restarts < recoveryRestarts) {
 		r.restarts++
-		return r.restartDetached(ctx) // the rewind found nothing to do, and only the restart has failed
+		return r.restartDetached(ctx)
 	}
 	rebuild := r.describe(ctx, view, state, at)
 	rebuild.Complete, rebuild.RewindTried = complete, rewound
