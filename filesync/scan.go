@@ -230,12 +230,11 @@ func (s *scan) visit(name string, flags scanFlags) error {
 // list watches a directory, and returns the names in it that need a visit: its directories, and
 // what is new, changed or gone.
 func (s *scan) list(name string) ([]string, error) {
-	dir, err := s.root.Sub(name)
+	dir, err := s.watcher.open(s.root, name)
 	if err != nil {
 		return nil, err
 	}
 	defer dir.Close()
-	s.watcher.add(dir, name)
 	bases, err := dir.List(".")
 	if err != nil {
 		return nil, err

@@ -29,6 +29,8 @@ type watcher struct {
 	vanished atomic.Uint64
 	watched  atomic.Uint64 // counts the directories that have got a watch
 
+	opening sync.Mutex // see open; mu would let a hung disk block the report
+
 	mu     sync.Mutex
 	fd     int            // negative: there is no watch
 	dirs   map[int]string // by watch descriptor
@@ -45,6 +47,18 @@ func newWatcher(ignores func(name string, isDir bool) bool, changed func(names m
 	w := &watcher{ignores: ignores, changed: changed, dirs: map[int]string{}}
 	w.fd, w.err = unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	return w
+}
+
+// open opens a directory and watches it, as one step. Otherwise a scan that has opened it before a
+// rename could note the old name after the scan of the new one, and its changes would go unseen.
+func (w *watcher) open(root *tree.Dir, name string) (*tree.Dir, error) {
+	w.opening.Lock()
+	defer w.opening.Unlock()
+	dir, err := root.Sub(name)
+	if err == nil {
+		w.add(dir, name)
+	}
+	return dir, err
 }
 
 // add watches a directory, or notes its new name.
