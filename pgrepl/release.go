@@ -107,8 +107,12 @@ func (s *Setup) dropOwn(ctx context.Context, server *private) error {
 	if err != nil {
 		return err
 	}
+	var roles string // an earlier attempt may have dropped one
+	if err := c.QueryRow(ctx, "select string_agg(rolname, ', ') from pg_roles where rolname in ($1, $2)", AdminRole, ReplicaRole).Scan(&roles); err != nil {
+		return err
+	}
 	for _, name := range databases {
-		if err := s.disown(ctx, server, name); err != nil {
+		if err := s.disown(ctx, server, name, roles); err != nil {
 			return fmt.Errorf("in database %s: %w", name, err)
 		}
 	}
@@ -127,14 +131,14 @@ func (s *Setup) dropOwn(ctx context.Context, server *private) error {
 
 // disown reassigns what understudy's roles own in a database to the superuser, and drops their
 // privileges.
-func (s *Setup) disown(ctx context.Context, server *private, database string) error {
+func (s *Setup) disown(ctx context.Context, server *private, database, roles string) error {
 	c, err := server.connect(ctx, database)
 	if err != nil {
 		return err
 	}
 	defer discard(c)
 	heir := pgx.Identifier{s.cfg.Superuser}.Sanitize()
-	_, err = c.Exec(ctx, strings.NewReplacer("HEIR", heir, "OURS", AdminRole+", "+ReplicaRole).
+	_, err = c.Exec(ctx, strings.NewReplacer("HEIR", heir, "OURS", roles).
 		Replace("reassign owned by OURS to HEIR; drop owned by OURS"))
 	return err
 }

@@ -67,3 +67,18 @@ func TestANewClusterStartsAfterAnAbortedPromotion(t *testing.T) {
 	must(t, b.Setup.Release(ctx))
 	activate(t, b)
 }
+
+// An interrupted Release may have dropped only one of the two roles.
+func TestReleaseContinuesAfterTheFirstRole(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.48.5")
+	a.sql(t, "drop owned by "+pgrepl.ReplicaRole)
+	a.sql(t, "drop role "+pgrepl.ReplicaRole)
+	a.Instance.Stop(t)
+
+	must(t, a.Setup.Release(ctxOf(t)))
+	a.Instance.Start(t)
+	if got := a.query(t, "select count(*)::text from pg_roles where rolname like 'understudy%'"); got != "0" {
+		t.Errorf("%s roles are left", got)
+	}
+}
