@@ -284,8 +284,9 @@ func (j *joining) postgres(ctx context.Context) error {
 	return j.h.Units().Enable(ctx, unit)
 }
 
-// clone copies the database of the node that is active now, or restores its newest backup. It does
-// not start the server. Without handler-runner, it would enter the sync set and block elections.
+// clone copies the database of the node that is active now, or restores its newest backup. It leaves
+// the server stopped and without an upstream. If it streamed without handler-runner, as after a
+// boot, it would enter the sync set and block elections.
 func (j *joining) clone(ctx context.Context) error {
 	pg, err := j.h.Postgres()
 	if err != nil {
@@ -324,7 +325,13 @@ func (j *joining) clone(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return j.h.Units().Stop(ctx, j.h.Config.Postgres.Unit) // systemd may be retrying a start that failed during the clone
+	if err := j.h.Units().Stop(ctx, j.h.Config.Postgres.Unit); err != nil { // systemd may be retrying a start that failed during the clone
+		return err
+	}
+	if _, err := pg.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
+		return err
+	}
+	return nil
 }
 
 // slotBusy reports whether the clone of a killed attempt still holds this node's replication slot.

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/pgrepl"
 )
 
 // A cluster is torn down: first the standbys, then the last node, whose database keeps serving
@@ -135,6 +137,32 @@ func TestFailedJoinAfterRemoval(t *testing.T) {
 	}
 	expect(t, repeated, 1, "unknown join token", "token create")
 	expect(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0)
+	g.waitHealthy(t, "node1", 2)
+}
+
+// A host boots between the clone and the daemons of its join. If it streamed, it would enter the
+// sync set and answer no election.
+func TestFailedJoinAfterTheClone(t *testing.T) {
+	t.Parallel()
+	g := installHosts(t, "fb", "127.40.25.", 2)
+	expect(t, g.start(t, "node1"), 0)
+	token := g.token(t, "node1")
+	g.joinUntilDaemons(t, "node2", token)
+	g.mustDev(t, "kill", "node2")
+	g.mustDev(t, "start", "node2")
+	pg := valueOf(g.host(t, "node2").Postgres())(t)
+	defer pg.Close()
+	eventually(t, "PostgreSQL runs on node2", func() error {
+		o := pg.Monitor.Observe(limited(t))
+		if o.State != pgrepl.StateUp {
+			return fmt.Errorf("it is %s", o.State)
+		}
+		if o.Upstream != "" {
+			t.Errorf("it follows %s without handler-runner", o.Upstream)
+		}
+		return nil
+	})
+	expect(t, g.join(t, "node2", token, "node1"), 0)
 	g.waitHealthy(t, "node1", 2)
 }
 
