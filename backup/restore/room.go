@@ -2,10 +2,13 @@ package restore
 
 import (
 	"fmt"
+	"io"
 	"maps"
+	"os"
 	"path"
 	"path/filepath"
 	"slices"
+	"syscall"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
@@ -85,4 +88,27 @@ func checkDisk(dir string, bytes int64) error {
 		return d.CheckWritable()
 	}
 	return d.CheckRoom(bytes)
+}
+
+// databaseReserve is what a snapshot leaves free on the disk of the database, as a restore does.
+const databaseReserve = 256 << 20
+
+// leavingRoom returns a writer that fails before it fills the disk of the database.
+func (h *Host) leavingRoom(file *os.File) io.Writer {
+	var own, database syscall.Stat_t
+	if syscall.Fstat(int(file.Fd()), &own) != nil || syscall.Stat(h.Config.Postgres.DataDir, &database) != nil || own.Dev != database.Dev {
+		return file
+	}
+	return reservingWriter{file}
+}
+
+type reservingWriter struct{ file *os.File }
+
+func (w reservingWriter) Write(p []byte) (int, error) {
+	var disk syscall.Statfs_t
+	if syscall.Fstatfs(int(w.file.Fd()), &disk) == nil && int64(disk.Bavail)*disk.Bsize < databaseReserve {
+		return 0, fmt.Errorf("%w: the database needs the last %d MB at %s; make room there, or choose another disk",
+			syscall.ENOSPC, databaseReserve>>20, filepath.Dir(w.file.Name()))
+	}
+	return w.file.Write(p)
 }

@@ -94,7 +94,7 @@ func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error
 	}
 	defer os.Remove(out.Name())
 	defer out.Close()
-	w := &snapshotWriter{zip.NewWriter(out), Manifest{Format: snapshotFormat, Created: time.Now(), Understudy: node.Version, SHA256: map[string]string{}}}
+	w := &snapshotWriter{zip.NewWriter(h.leavingRoom(out)), Manifest{Format: snapshotFormat, Created: time.Now(), Understudy: node.Version, SHA256: map[string]string{}}}
 	w.RegisterCompressor(zip.Deflate, fastDeflate())
 	if w.Postgres, err = pg.Setup.Major(ctx); err != nil {
 		return Manifest{}, err

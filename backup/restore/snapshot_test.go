@@ -3,8 +3,10 @@ package restore
 import (
 	"errors"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -37,6 +39,29 @@ func TestCreatingASnapshotRunsNoCodeOfTheApplication(t *testing.T) {
 	must(t, err)
 	if exists(proof) {
 		t.Error("the application's code ran as a superuser")
+	}
+}
+
+// Root can also fill the blocks that are reserved for it, so PostgreSQL would fail first.
+func TestSnapshotLeavesRoomForTheDatabase(t *testing.T) {
+	t.Parallel()
+	if !isRoot(t) {
+		return
+	}
+	h, db := newHost(t), pgtest.New(t, "127.71.14.222", pgtest.Fresh)
+	db.Start(t)
+	shared, other := filepath.Join(pgtest.Dir(t), "disk"), filepath.Join(pgtest.Dir(t), "disk")
+	mountDisk(t, shared)
+	mountDisk(t, other)
+	pg := &h.Config.Postgres
+	pg.DataDir, pg.ConfigFile, pg.Port = db.DataDir, db.ConfigFile, db.Port
+	_, err := h.CreateSnapshot(t.Context(), filepath.Join(other, "snapshot.zip"))
+	must(t, err)
+
+	pg.DataDir = filepath.Join(shared, "main")
+	must(t, exec.Command("sh", "-ec", `mkdir -m 700 "$1"; cp -a "$0/global" "$0/PG_VERSION" "$1"; chown --reference="$0" "$1"`, db.DataDir, pg.DataDir).Run())
+	if _, err := h.CreateSnapshot(t.Context(), filepath.Join(shared, "snapshot.zip")); !errors.Is(err, syscall.ENOSPC) {
+		t.Errorf("on the database's disk of 10 MB: got %v, want ENOSPC", err)
 	}
 }
 
