@@ -31,7 +31,7 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 	if err := begin(ctx, h, "start", r); err != nil {
 		return err
 	}
-	s := starting{h, r.DiscardUnlogged}
+	s := starting{h, r.DiscardUnlogged, r.Postgres}
 	steps := []step{
 		{"check this host", s.check},
 		{"create the cluster's CA and this node's certificate", s.authority},
@@ -51,6 +51,7 @@ const recordStep = "record the cluster"
 type starting struct {
 	h               *node.Host
 	discardUnlogged bool
+	settings        cluster.Options // of PostgreSQL
 }
 
 func (s starting) check(ctx context.Context) error {
@@ -157,6 +158,9 @@ func (s starting) postgres(ctx context.Context) error {
 	if err := pg.Setup.Prepare(ctx); err != nil {
 		return err
 	}
+	if len(s.settings) > 0 { // some take effect only at a start
+		_, _ = pg.Settings.ApplyShared(ctx, s.settings) // handler-runner repeats that, and reports a bad value
+	}
 	if err := units.Enable(ctx, unit); err != nil {
 		return err
 	}
@@ -183,7 +187,7 @@ func (s starting) record(ctx context.Context, o cluster.Options) error {
 		return err
 	}
 	info := s.h.Record.Info
-	info.Options = o
+	info.Options, info.Postgres = o, s.settings
 	if err := reg.Store.CreateCluster(ctx, info); err != nil && !errors.Is(err, registry.ErrClusterExists) {
 		return err
 	}

@@ -26,7 +26,6 @@ import (
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl"
-	"github.com/understudy-ha/understudy/registry"
 )
 
 // A snapshot is a zip file with these entries. It holds no certificate, token or member. The
@@ -330,7 +329,7 @@ func (h *Host) CheckAlone(ctx context.Context) (cluster.View, error) {
 // database, so a cluster of one member is torn down and started again with its name and options.
 func (h *Host) FromSnapshot(ctx context.Context, s *Snapshot, p Progress) (Kept, error) {
 	j := &job{Host: h, Progress: p, open: func(context.Context) (source, error) { return s, nil }}
-	if p.Former == nil && h.Registry != nil {
+	if h.Registry != nil { // its settings may have changed since an earlier attempt
 		view, err := h.CheckAlone(ctx)
 		if err != nil {
 			return Kept{}, err
@@ -358,14 +357,10 @@ func (j *job) startAgain(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	request := membership.Request{Name: j.Former.Node.Name, Address: j.Former.Node.Address, Options: j.Former.Info.Options, DiscardUnlogged: true}
-	if err := membership.Start(ctx, h, request, quiet); err != nil && !errors.Is(err, membership.ErrMember) {
+	n, info := j.Former.Node, j.Former.Info
+	request := membership.Request{Name: n.Name, Address: n.Address, Options: info.Options, Postgres: info.Postgres, DiscardUnlogged: true}
+	if err := membership.Start(ctx, h, request, quiet); !errors.Is(err, membership.ErrMember) {
 		return err
 	}
-	reg, err := h.Registry()
-	if err != nil {
-		return err
-	}
-	defer reg.Close()
-	return registry.Retry(ctx, func() error { return reg.Store.SetPostgres(ctx, j.Former.Info.Postgres) })
+	return nil
 }

@@ -45,7 +45,7 @@ func (g *testCluster) execute(t *testing.T, node, statement string) {
 func TestSnapshots(t *testing.T) {
 	t.Parallel()
 	g := installHosts(t, "sn", "127.40.92.", 3)
-	expect(t, g.start(t, "node1", "--options", "priority=7"), 0)
+	expect(t, g.start(t, "node1", "--options", "priority=6"), 0)
 	expect(t, g.join(t, "node2", g.token(t, "node1"), "node1"), 0)
 	g.execute(t, "node1", "create role anna login password 'x'")
 	g.execute(t, "node1", "create table moved as select md5(n::text) from generate_series(1, 50000) n")
@@ -80,6 +80,14 @@ func TestSnapshots(t *testing.T) {
 	expect(t, g.start(t, "node3"), 0)
 	check("node3")
 
+	// A restore that has failed must not bring back the settings of its time.
+	if err := os.WriteFile(file+".bad", flipped, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	expect(t, g.command(t, "node1", "snapshot", "restore", "--yes", file+".bad"), 1, "is damaged")
+	g.must(t, "node1", "cluster", "options", "set", "priority=7")
+	g.must(t, "node1", "postgres", "set", "max_prepared_transactions=7")
+
 	g.execute(t, "node1", "drop table moved")
 	g.writeFile(t, "node1", "later", "text")
 	g.writeFile(t, "node1", "large", "overwritten")
@@ -91,6 +99,9 @@ func TestSnapshots(t *testing.T) {
 	check("node1")
 	if priority := g.host(t, "node1").Record.Info.Options["priority"]; priority != "7" {
 		t.Errorf("the option priority is %q, want 7", priority)
+	}
+	if limit := valueOf(g.query(t, "node1", "show max_prepared_transactions"))(t); limit != "7" {
+		t.Errorf("max_prepared_transactions is %s, want 7", limit)
 	}
 }
 
