@@ -37,6 +37,8 @@ func openMember(c *urfave.Context) (*member, error) {
 		return nil, err
 	}
 	switch r := h.Record; {
+	case r.IsTearingDown():
+		return nil, node.ErrTearingDown
 	case r.Node.Name == "" || !r.HasBegun():
 		return nil, h.NotMember()
 	case r.Removed:

@@ -145,8 +145,8 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 	}
 	rec := &h.Record
 	hadPostgres := rec.Node.PostgresVer != 0
-	if rec.Unnoticed { // the application and Consul's server may still run
-		return errors.New("an unfinished 'understudy cluster teardown' is on this host; repeat that command to finish it")
+	if rec.Unnoticed || rec.IsTearingDown() { // the application and Consul's server may still run
+		return node.ErrTearingDown
 	}
 	if rec.Removed {
 		if err := forget(ctx, h); err != nil {

@@ -27,6 +27,7 @@ func TestBegin(t *testing.T) {
 	refused.Done = begun.Done[:1]
 	member := begun
 	member.Member = true
+	tearingDown := node.Record{Command: teardown, Member: true, Node: begun.Node}
 	for name, c := range map[string]struct {
 		record  node.Record
 		command string
@@ -47,6 +48,7 @@ func TestBegin(t *testing.T) {
 		"begun, then with another address":    {begun, "join", Request{Name: "alpha", Address: "10.0.0.2"}, "", "as alpha at 10.0.0.1"},
 		"begun, then the other command":       {begun, "start", alpha, "", "an unfinished 'understudy cluster join'"},
 		"a member":                            {member, "join", alpha, "", "already a member of a cluster: it is alpha"},
+		"an interrupted teardown":             {tearingDown, "start", alpha, "", "an unfinished 'understudy cluster teardown'"},
 		"no address":                          {command: "start", err: "give --cluster-host-ip"},
 		"a hostname":                          {command: "start", request: Request{Address: "localhost"}, err: "--cluster-host-ip"},
 		"a bad name":                          {command: "start", request: Request{Address: "10.0.0.1", Name: "Not Good"}, err: "Not Good"},

@@ -34,6 +34,12 @@ type Record struct {
 // host. Until then, the operator may still choose another command, name, address or kind.
 func (r Record) HasBegun() bool { return len(r.Done) > 1 }
 
+// IsTearingDown reports whether a teardown has begun on a member that was not removed.
+func (r Record) IsTearingDown() bool { return r.Command == "teardown" && r.Member && !r.Removed }
+
+// ErrTearingDown means that the host is neither a member nor ready to become one.
+var ErrTearingDown = errors.New("an unfinished 'understudy cluster teardown' is on this host; repeat that command to finish it")
+
 // ErrNotMember means that the host has neither started nor joined a cluster.
 var ErrNotMember = errors.New("this host is not a member of a cluster; create one with 'understudy cluster start', or join one with 'understudy cluster join'")
 
