@@ -188,6 +188,7 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 		if err := backup.WaitUntilComplete(ctx, h.Host); err != nil {
 			return err
 		}
+		h.warnOfUnmerged()
 	}
 	roots, err := backup.RootsOf(h.Host)
 	if err != nil {
@@ -219,6 +220,17 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 	}
 	h.WarnOfUnsaved(w.Files)
 	return nil
+}
+
+// warnOfUnmerged warns of the files that only another node may have.
+func (h *Host) warnOfUnmerged() {
+	report, _ := h.Files() // there is none without folders
+	for _, name := range report.Unmerged {
+		h.Show.Note("warning: the snapshot may lack the last files that were written on " + name + "; see 'understudy files status'")
+	}
+	if report.OldCopy != "" {
+		h.Show.Note("warning: the snapshot may lack files: " + report.OldCopy)
+	}
 }
 
 // Snapshot is an open snapshot.

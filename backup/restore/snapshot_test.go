@@ -12,8 +12,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 // Whoever loads this schema calls the function, even without rows.
@@ -90,6 +93,25 @@ func TestSnapshotLeavesOutNoFolderSilently(t *testing.T) {
 	must(t, h.addFiles(t.Context(), &snapshotWriter{}))
 	if got := h.Show.(*notes).text; !strings.Contains(got, "lacks /misspelt") {
 		t.Errorf("the warnings are %q", got)
+	}
+}
+
+// After a failover the folders count as complete, although rows may refer to files that they lack.
+func TestSnapshotWarnsOfFilesThatOnlyAnotherNodeHas(t *testing.T) {
+	t.Parallel()
+	for want, report := range map[string]cluster.FilesReport{
+		"the last files that were written on a": {Unmerged: []string{"a"}},
+		"/files is an old copy":                 {OldCopy: "/files is an old copy"},
+	} {
+		h := newHost(t)
+		h.Registry, h.Config.Files = &registry.Client{}, []config.Folder{{Path: h.Layout.Root + "/files"}}
+		report.At, report.Complete = time.Now(), cluster.Yes
+		must(t, os.MkdirAll(filepath.Dir(h.Layout.Files()), 0o755))
+		must(t, statefile.Write(h.Layout.Files(), report))
+		must(t, h.addFiles(t.Context(), &snapshotWriter{}))
+		if got := h.Show.(*notes).text; !strings.Contains(got, want) {
+			t.Errorf("the warnings are %q, want %q", got, want)
+		}
 	}
 }
 
