@@ -21,7 +21,7 @@ func CheckFolders(host *node.Host, report cluster.FilesReport) error {
 		id, _ := folders.ID(host.Layout.Root, f.Path) // file-sync would not run with a bad path
 		if _, err := os.Lstat(filepath.Join(f.Path, folders.Marker(id))); errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("folder %s: its marker is missing. If somebody has renamed %s, rename it back. "+
-				"If a cleanup or rsync --delete has deleted it, see \"A deleted marker\" in docs/guides/files.md. "+
+				"If a cleanup or rsync --delete has deleted it, see \"A deleted marker\" in docs/guides/folders.md. "+
 				"Otherwise restart understudy-file-sync first: it then lists the new files, "+
 				"which mounting the right disk would hide", f.Path, folders.MarkerDir)
 		} else if err != nil {
