@@ -118,3 +118,29 @@ func anchors(text string) (list []string) {
 	}
 	return list
 }
+
+// quotedSection matches a message's pointer to a section, such as: see "Conflicts" in docs/x.md.
+var quotedSection = regexp.MustCompile(`"([A-Z][^"\\\n]*)\\?" in docs/(\S+\.md)`)
+
+// Every section that a message names exists on that page.
+func TestMessagesNameSections(t *testing.T) {
+	files, _ := filepath.Glob("../*/*.go") // fails only for a bad pattern
+	for _, pattern := range []string{"../*/*/*.go", "../*/*/*/*.go"} {
+		deeper, _ := filepath.Glob(pattern)
+		files = append(files, deeper...)
+	}
+	seen := 0
+	for _, file := range files {
+		if strings.HasSuffix(file, "_test.go") {
+			continue
+		}
+		for _, m := range quotedSection.FindAllStringSubmatch(read(t, file), -1) {
+			if seen++; !strings.Contains(read(t, m[2]), "# "+m[1]+"\n") {
+				t.Errorf("%s: %s has no section %q", file, m[2], m[1])
+			}
+		}
+	}
+	if seen < 5 {
+		t.Errorf("only %d sections found", seen)
+	}
+}
