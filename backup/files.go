@@ -218,12 +218,15 @@ func normalize(files []cluster.FileVersion) []cluster.FileVersion {
 // bytes in all.
 const maxPath = 3800
 
+// errSaved marks a problem of a backup that is complete. Another run would not end it.
+var errSaved = errors.New("the backup is saved")
+
 // checkPathLengths returns an error if a restore may be unable to unpack one of the files.
 func checkPathLengths(files []cluster.FileVersion) error {
 	for _, f := range files {
 		if len(f.Path) > maxPath {
-			return fmt.Errorf("the backup is saved, but a path of more than %d bytes can make its restore fail; "+
-				"shorten or delete the one that begins with %.200q", maxPath, f.Path)
+			return fmt.Errorf("%w, but a path of more than %d bytes can make its restore fail; "+
+				"shorten or delete the one that begins with %.200q", errSaved, maxPath, f.Path)
 		}
 	}
 	return nil

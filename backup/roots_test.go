@@ -2,6 +2,7 @@ package backup
 
 import (
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -52,14 +54,23 @@ func TestBackupReportsAPathThatIsTooLongForARestore(t *testing.T) {
 	layout := n.host.Layout
 	deep := layout.Root + "/uploads" + strings.Repeat("/"+strings.Repeat("d", 99), 39)
 	must(t, errors.Join(os.MkdirAll(deep, 0o755), os.MkdirAll(filepath.Dir(layout.Config), 0o755), os.MkdirAll(layout.Run, 0o755)))
-	must(t, os.WriteFile(layout.Config, []byte("files: [{path: /uploads}]\n"), 0o644))
+	repo := n.host.Config.Backup.Repository
+	must(t, os.WriteFile(layout.Config, []byte("files: [{path: /uploads}]\nbackup: {repository: "+repo+", key_file: /key, keep_days: 14}\n"), 0o644))
 	must(t, statefile.Write(layout.Files(), cluster.FilesReport{Complete: cluster.Yes, PID: os.Getpid(), At: time.Now().Add(time.Hour)}))
 	n.task.view.Info = &n.host.Record.Info
 
 	before := len(n.repo.mustList(t).Files)
-	_, err := n.backUpFiles(t.Context(), n.repo, Contents{}, n.task)
-	if text := errorText(err); !strings.Contains(text, `"/uploads/ddd`) || len(text) > 500 {
-		t.Errorf("the backup ends with %q", text)
+	n.stalledAfter = func(backups.Task) time.Duration { return time.Minute }
+	n.journal, n.host.Log = func(string, cluster.Epoch, string, any) {}, slog.New(slog.DiscardHandler)
+	n.update(t, func(s *backups.State) { s.Claim(backups.Files, "a", n.task.view, time.Now()) })
+	n.runTask(t.Context(), backups.Files, n.task.view, n.seen.Load().state.Runs[backups.Files])
+	state, err := n.reg.Backups.Get(t.Context())
+	must(t, err)
+	if alarm := state.Report(true, time.Now()).Problem; !strings.Contains(alarm, `"/uploads/ddd`) || len(alarm) > 500 {
+		t.Errorf("the alarm is %q", alarm)
+	}
+	if state.IsDue(backups.Files, nil, time.Now().Add(2*time.Minute)) {
+		t.Error("the backup is repeated before its schedule")
 	}
 	if made := len(n.repo.mustList(t).Files) - before; made != 1 {
 		t.Errorf("it has made %d backups, want 1", made)

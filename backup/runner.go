@@ -214,6 +214,9 @@ func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View,
 		return r.changeRun(end, t, claim, func(run *backups.Run) {
 			if run.Seen, run.Progress = (time.Time{}), ""; !interrupted {
 				run.End(claim, result, errorText(err), time.Now())
+				if errors.Is(err, errSaved) { // the alarm stays, and the next run keeps to the schedule
+					run.Succeeded = claim.Began
+				}
 			}
 		})
 	}); lost != nil {
