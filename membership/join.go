@@ -285,8 +285,8 @@ func (j *joining) postgres(ctx context.Context) error {
 }
 
 // clone copies the database of the node that is active now, or restores its newest backup. It leaves
-// the server stopped and without an upstream. If it streamed without handler-runner, as after a
-// boot, it would enter the sync set and block elections.
+// the server stopped and, except in strict, without an upstream. If it streamed without
+// handler-runner, as after a boot, it would enter the sync set and block elections.
 func (j *joining) clone(ctx context.Context) error {
 	pg, err := j.h.Postgres()
 	if err != nil {
@@ -327,6 +327,11 @@ func (j *joining) clone(ctx context.Context) error {
 	}
 	if err := j.h.Units().Stop(ctx, j.h.Config.Postgres.Unit); err != nil { // systemd may be retrying a start that failed during the clone
 		return err
+	}
+	// A clone from the time of a large transaction needs more WAL before it can tell its position.
+	// In strict, handler-runner gives no upstream to such a server.
+	if view.SyncMode() == cluster.Strict {
+		return nil
 	}
 	if _, err := pg.Replication.Detach(ctx); !errors.Is(err, pgrepl.ErrNotRunning) {
 		return err
