@@ -31,7 +31,7 @@ type rejoiner struct {
 
 	// Only the task uses these:
 	rewound   rewindCause   // for which a rewind was last tried
-	restarts  int           // how often the restart after a needless rewind was repeated
+	restarts  int           // how often the server was started to learn its position
 	refusals  int           // how many rewinds in a row got no session on their source
 	failure   error         // of the last rewind or clone
 	failedIn  cluster.Epoch // of that failure
@@ -68,8 +68,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	cause := rewindCause{active.Epoch, state.MinorityTimeline}
 	rewound := r.rewound == cause
 	// Only the server can tell its position. Either its disk was mounted late, or a rewind found
-	// nothing to do and the restart has failed.
-	if complete && !state.Rebuilt && at.LSN == 0 && (!rewound || r.restarts < recoveryRestarts) {
+	// nothing to do and the restart has failed. An export cannot do without the position.
+	if complete && !state.Rebuilt && at.LSN == 0 && (r.restarts < recoveryRestarts || r.mayHaveOwnWrites(view, state)) {
 		r.restarts++
 		return r.restartDetached(ctx)
 	}
@@ -167,15 +167,20 @@ func (r *rejoiner) onProgress(what string) func(string) {
 	}
 }
 
+// mayHaveOwnWrites reports whether clients may have written something that only this node has.
+func (r *rejoiner) mayHaveOwnWrites(v cluster.View, state nodeState) bool {
+	return state.wasMinorityPrimary(r.Node) || slices.ContainsFunc(state.Opened, func(t wal.Timeline) bool { return !v.IsUndone(t) })
+}
+
 // export writes down what clients wrote on this node after it left the active node's history. If
 // the error wraps ErrSetAside, a clone loses nothing. After any other error the data directory must
 // stay as it is.
 func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, at wal.Position) error {
-	wasMinorityPrimary := state.wasMinorityPrimary(r.Node)
-	state.Opened = slices.DeleteFunc(slices.Clone(state.Opened), v.IsUndone) // an operator has given up those writes
-	if !wasMinorityPrimary && len(state.Opened) == 0 {
+	if !r.mayHaveOwnWrites(v, state) {
 		return nil
 	}
+	wasMinorityPrimary := state.wasMinorityPrimary(r.Node)
+	state.Opened = slices.DeleteFunc(slices.Clone(state.Opened), v.IsUndone) // an operator has given up those writes
 	t, known := r.ancestry.fetch(ctx, v)
 	if !known || at.LSN == 0 {
 		return fmt.Errorf("the fork point of %s and %s is not known yet", r.Node, v.Leader.Node)
