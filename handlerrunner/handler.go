@@ -308,7 +308,11 @@ func (h *Handler) actOn(ctx context.Context, d cluster.Decision, o cluster.Obser
 			h.lease.extendForFence(actionTimeout) // the leader units are next
 		}
 	}
-	if fencesNode(d) && !fenceFailed && ctx.Err() == nil {
+	switch {
+	case !fencesNode(d):
+	case ctx.Err() != nil: // this process ends, and each later one could postpone the switch again
+		h.lease.extendForFence(0)
+	case !fenceFailed:
 		h.lease.disarmDeadman()
 	}
 }

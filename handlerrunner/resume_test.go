@@ -136,3 +136,19 @@ func TestSwitchStaysIfTheDriverEndsBeforeItsFirstRound(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+// The leader units must not run beside a successor for the time that the driver had to stop them.
+func TestSwitchFiresIfTheDriverEndsInItsFence(t *testing.T) {
+	var deadline time.Time
+	h, err := New(Options{Node: "a", Kind: cluster.Runner, State: filepath.Join(t.TempDir(), "state.json"),
+		Hold: func(until time.Time) { deadline = until }, Log: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ended, cancel := context.WithCancel(t.Context())
+	cancel()
+	h.actOn(ended, cluster.Decision{To: cluster.Fenced, Do: []cluster.Action{cluster.Fence, cluster.StopLeaderUnits}}, cluster.Observation{})
+	if deadline.IsZero() || deadline.After(time.Now()) {
+		t.Errorf("the switch fires in %s, want now", time.Until(deadline))
+	}
+}
