@@ -284,8 +284,8 @@ func (j *joining) postgres(ctx context.Context) error {
 	return j.h.Units().Enable(ctx, unit)
 }
 
-// clone copies the database of the node that is active now, or restores its newest backup. It leaves
-// the server stopped and, except in strict, without an upstream. If it streamed without
+// clone copies the database of the node that is active now, or restores its newest backup. It
+// leaves the server stopped and, except in strict, without an upstream. If it streamed without
 // handler-runner, as after a boot, it would enter the sync set and block elections.
 func (j *joining) clone(ctx context.Context) error {
 	pg, err := j.h.Postgres()
