@@ -25,7 +25,7 @@ func Advice(s Snapshot) (advice []Alarm) {
 		}
 		r := n.Report
 		versions, programs[n.Name] = append(versions, r.Version), r.Programs
-		if n.Kind.Votes() && len(r.Vitals.Channels) == 0 {
+		if n.Kind.Votes() && !r.Vitals.At.IsZero() && len(r.Vitals.Channels) == 0 {
 			silent = append(silent, n.Name)
 		}
 		if r.Warning != "" {

@@ -22,6 +22,15 @@ func TestAdvice(t *testing.T) {
 	}
 }
 
+// The alarm daemon reports such a monitor. Its channels are unknown, not missing.
+func TestNoAdviceAboutTheChannelsOfAStoppedMonitor(t *testing.T) {
+	s := healthy()
+	s.Nodes[1].Report.Vitals = cluster.Vitals{}
+	if advice := Advice(s); len(advice) > 0 {
+		t.Errorf("got %v, want no advice", advice)
+	}
+}
+
 func TestAdviceComparesSettings(t *testing.T) {
 	for _, c := range []struct {
 		name, onA, onB string
