@@ -1,6 +1,8 @@
 package backup
 
 import (
+	"context"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -8,6 +10,9 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 	"github.com/understudy-ha/understudy/registry/registrytest"
 )
@@ -64,6 +69,40 @@ func TestFindIgnoresForeignTimeline(t *testing.T) {
 	p, err := r.Find(ctx, time.Now().Add(time.Second), nil)
 	if must(t, err); p.Highest != 3 {
 		t.Errorf("the highest timeline is %d, want 3", p.Highest)
+	}
+}
+
+// A reverted node has read an old state, in which the cluster's later timelines look foreign. The
+// alarm advises a new repository, so it must end as soon as the node knows better.
+func TestForeignTimelineIsCheckedAgainWhenTheClusterReachesIt(t *testing.T) {
+	t.Parallel()
+	reg := registrytest.Start(t, "127.71.3.3").Client()
+	r := newRepository(t, pgtest.Dir(t), "127.71.3.3")
+	r.saveDatabase(t)
+	r.host.Record.Info.SystemID = r.mustList(t).Database.SystemID
+	history := filepath.Join(r.host.Layout.Root, "00000002.history")
+	must(t, os.WriteFile(history, []byte("1\t0/9000000\tended\n"), 0o644))
+	must(t, r.Database.Push(t.Context(), history))
+
+	ctx, cancel := context.WithTimeout(t.Context(), checkEvery/3)
+	daemon, since := &runner{host: r.host, self: "a", reg: reg}, time.Now()
+	r.host.Log = slog.New(slog.DiscardHandler)
+	daemon.seen.Store(&sight{})
+	daemon.tasks.Go(func() { daemon.watchRepository(ctx) })
+	defer daemon.tasks.Wait()
+	defer cancel()
+	for i, want := range []uint32{2, 0} {
+		view, err := reg.Store.View(ctx)
+		must(t, err)
+		_, err = reg.Store.SetElected(ctx, view, cluster.Assignment{Node: "a", Epoch: cluster.Epoch(i + 1), MaxTimeline: wal.Timeline(i + 1)})
+		must(t, err)
+		view, err = reg.Store.View(ctx)
+		must(t, err)
+		daemon.seen.Store(&sight{view: view, state: backups.State{Since: since}})
+		if wait.Until(ctx, tick/10, func() (bool, error) { return daemon.foreign.Load() == want, nil }) != nil {
+			t.Fatalf("on timeline %d, the runner reports %d as foreign, want %d; problem: %v",
+				i+1, daemon.foreign.Load(), want, daemon.problem.Load())
+		}
 	}
 }
 

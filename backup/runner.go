@@ -286,12 +286,16 @@ func (r *runner) changeRun(ctx context.Context, t backups.Task, claim backups.Ru
 // watchRepository finds out whether this node could take backups, before it has to.
 func (r *runner) watchRepository(ctx context.Context) {
 	var next, since time.Time
+	var highest wal.Timeline // of the cluster, at the last check
 	for ; ctx.Err() == nil; _ = wait.Sleep(ctx, tick/4) {
 		seen := r.seen.Load()
 		state := seen.state
-		if state.Since.IsZero() || state.Since.Equal(since) && time.Now().Before(next) {
+		// A reverted node takes the cluster's later timelines for foreign, until it learns of them.
+		mayBeOwn := r.foreign.Load() != 0 && backups.HighestTimeline(seen.view) != highest
+		if state.Since.IsZero() || state.Since.Equal(since) && time.Now().Before(next) && !mayBeOwn {
 			continue
 		}
+		highest = backups.HighestTimeline(seen.view)
 		try, cancel := context.WithTimeout(ctx, checkTimeout)
 		repo, contents, err := r.open(try)
 		if err == nil {
