@@ -56,7 +56,7 @@ check test e2e e2e-admin e2e-long e2e-backups e2e-jobs e2e-monitor e2e-ipv6 e2e-
 
 # Continuous integration has no time for these tests of test/e2e, packaging, registry and services. "make e2e-admin" runs them.
 export ADMIN_TESTS := TestCertificates|TestNewCA|TestSecrets|TestInterrupts|TestTeardown|TestFailedJoin|TestFailedJoinAfterRemoval|TestFailedJoinAfterTheClone|TestVoterMissesAReplacement|TestSnapshots|TestPackages|TestDocker
-ADMIN_TESTS := $(ADMIN_TESTS)|TestFormerLeader.*|TestConsulVotesForAServerThatJoinedInItsAbsence|TestRevertedMajorityDoesNotElectALaterServer
+ADMIN_TESTS := $(ADMIN_TESTS)|TestRemovalNamesAMemberWithoutConsul|TestFormerLeader.*|TestConsulVotesForAServerThatJoinedInItsAbsence|TestRevertedMajorityDoesNotElectALaterServer
 # Nor for these of test/e2e and filesync. "make e2e-long" runs them.
 export LONG_TESTS := TestScenarios|TestASparseFileOf10GB|TestRandomFailovers
 

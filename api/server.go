@@ -8,7 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -95,7 +97,9 @@ func Handler(b Backend) http.Handler {
 		reply(w, http.StatusOK, out)
 	}))
 	mux.Handle("GET /api/v1/node", b.members(func(w http.ResponseWriter, r *http.Request) {
-		reply(w, http.StatusOK, b.Node.Report(r.Context()))
+		report := b.Node.Report(r.Context())
+		report.Members = slices.Sorted(maps.Keys(b.View().Nodes))
+		reply(w, http.StatusOK, report)
 	}))
 	mux.Handle("POST /api/v1/detach", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		by := b.Caller(r.TLS).Name

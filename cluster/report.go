@@ -103,6 +103,9 @@ type Report struct {
 	// WatcherDown is set while consul-watcher's verdict is missing or stale.
 	WatcherDown bool `json:"watcher_down,omitempty"`
 
+	// Members lists the nodes that its API accepts. Former versions leave it empty.
+	Members []string `json:"members,omitempty"`
+
 	// ObservedAt and Replayed are those of Database. Former versions leave them zero.
 	ObservedAt time.Time `json:"observed_at,omitzero"`
 	Replayed   wal.LSN   `json:"replayed,omitempty"`

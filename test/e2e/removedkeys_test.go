@@ -172,3 +172,28 @@ func (g *testCluster) removeWithRotation(t *testing.T, runner, by string, lost c
 		return nil
 	})
 }
+
+// A member that cannot read Consul still accepts a removed node. The command must say so.
+func TestRemovalNamesAMemberWithoutConsul(t *testing.T) {
+	t.Parallel()
+	g := startCluster(t, "rm", "127.40.26.11", 2, "--runners", "2")
+	g.waitHealthy(t, "node1", 4)
+	keys := g.copyKeys(t, "runner2")
+	askRunner1 := func() error {
+		api := &portClients{g: g, target: g.node(t, "runner1"), port: "8009"}
+		return api.call(presenting(keys.node), "GET", "/api/v1/node", "")
+	}
+
+	must(t, g.units("runner1").Stop(limited(t), "understudy-consul.service"))
+	r := g.cluster(t, "node1", "nodes", "remove", "runner2")
+	expectAccepted(t, "runner2", askRunner1())
+	expect(t, r, 0, "no confirmation of the removal from runner1.")
+
+	must(t, g.units("runner1").Start(limited(t), "understudy-consul.service"))
+	g.waitHealthy(t, "node1", 3)
+	r = g.cluster(t, "node1", "nodes", "remove", "runner2")
+	if expect(t, r, 0); strings.Contains(r.err, "no confirmation") {
+		t.Errorf("all members know the removal, but the command warns: %v", r)
+	}
+	expectRejected(t, "runner2", askRunner1(), "was removed")
+}
