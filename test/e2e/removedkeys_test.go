@@ -190,10 +190,14 @@ func TestRemovalNamesAMemberWithoutConsul(t *testing.T) {
 	expect(t, r, 0, "no confirmation of the removal from runner1.")
 
 	must(t, g.units("runner1").Start(limited(t), "understudy-consul.service"))
-	g.waitHealthy(t, "node1", 3)
+	eventually(t, "runner1 refuses runner2", func() error {
+		if err := askRunner1(); err == nil || !strings.Contains(err.Error(), "was removed") {
+			return fmt.Errorf("the attempt returned %v", err)
+		}
+		return nil
+	})
 	r = g.cluster(t, "node1", "nodes", "remove", "runner2")
 	if expect(t, r, 0); strings.Contains(r.err, "no confirmation") {
 		t.Errorf("all members know the removal, but the command warns: %v", r)
 	}
-	expectRejected(t, "runner2", askRunner1(), "was removed")
 }
