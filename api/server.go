@@ -96,11 +96,7 @@ func Handler(b Backend) http.Handler {
 		}
 		reply(w, http.StatusOK, out)
 	}))
-	mux.Handle("GET /api/v1/node", b.members(func(w http.ResponseWriter, r *http.Request) {
-		report := b.Node.Report(r.Context())
-		report.Members = slices.Sorted(maps.Keys(b.View().Nodes))
-		reply(w, http.StatusOK, report)
-	}))
+	mux.Handle("GET /api/v1/node", b.members(b.serveReport))
 	mux.Handle("POST /api/v1/detach", b.managers(func(w http.ResponseWriter, r *http.Request) {
 		by := b.Caller(r.TLS).Name
 		answer(w, r, func(ctx context.Context, in DetachRequest) (any, error) {
@@ -164,6 +160,13 @@ func Handler(b Backend) http.Handler {
 	b.certificates(mux)
 	mux.HandleFunc("/", notFound)
 	return mux
+}
+
+// serveReport takes the members from the view that decides who may call.
+func (b Backend) serveReport(w http.ResponseWriter, r *http.Request) {
+	report := b.Node.Report(r.Context())
+	report.Members = slices.Sorted(maps.Keys(b.View().Nodes))
+	reply(w, http.StatusOK, report)
 }
 
 // PingReply is the reply to GET /api/v1/ping.
