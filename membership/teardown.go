@@ -37,8 +37,8 @@ type Remains struct {
 // starts PostgreSQL. It also keeps divergence exports and file versions.
 //
 // A host that has leftovers but no record counts as removed, because its cluster may be alive.
-// Teardown also stops the application there, and on a removed host that has not noticed its
-// removal. The Consul agent of a removed host leaves the cluster.
+// Teardown also stops the application there, on a runner, and on a removed manager that has not
+// noticed its removal. The Consul agent of a removed host leaves the cluster.
 //
 // force skips the checks for other members and for a minority's writes, and may skip a
 // database that does not start. Teardown is safe to repeat until it succeeds.
@@ -70,7 +70,7 @@ func Teardown(ctx context.Context, h *node.Host, force bool, show Progress) (lef
 		return left, err
 	}
 	// The application stops after handler-runner, which would start it again.
-	if rec.Unnoticed && rec.Node.Kind != cluster.Witness {
+	if rec.Unnoticed && rec.Node.Kind == cluster.Manager || rec.Node.Kind == cluster.Runner {
 		steps = slices.Insert(steps, 1, step{"stop the application", func(ctx context.Context) error { return stopApplication(ctx, h) }})
 	}
 	if err := checkNoMinorityWrites(h); force && err != nil {

@@ -257,6 +257,19 @@ func TestRepeatedTeardownOfAWitnessStopsNoApplication(t *testing.T) {
 	}
 }
 
+// A runner is never the last member. Its application would run on with folders that nothing syncs.
+func TestForcedTeardownStopsTheApplicationOfARunner(t *testing.T) {
+	for kind, want := range map[cluster.Kind]bool{cluster.Runner: true, cluster.Manager: false, cluster.Witness: false} {
+		h, asked := managerHost(t, false)
+		h.Record.Node.Kind = kind
+		_, err := Teardown(t.Context(), h, true, noProgress)
+		must(t, err)
+		if stopped := slices.Contains(asked(), "stop app.service"); stopped != want {
+			t.Errorf("%s: the application's stop is %t, want %t", kind, stopped, want)
+		}
+	}
+}
+
 // A host without its key cannot learn of its removal, and cannot join again before a teardown.
 func TestTeardownWithoutKeyNamesForce(t *testing.T) {
 	h, _ := managerHost(t, false)
