@@ -57,20 +57,64 @@ func (c *conn) members(ctx context.Context) (members []api.AgentMember, err erro
 // afterwards, because Consul skips those that gossip considers failed. A partly installed key must
 // not be used, but does no harm.
 func (c *Gossip) AddKey(ctx context.Context, key string, agents int) error {
-	ctx, cancel := c.withTimeout(ctx)
+	install, cancel := c.withTimeout(ctx)
 	defer cancel()
-	if err := c.api.Operator().KeyringInstall(key, writing(ctx)); err != nil {
+	if err := c.api.Operator().KeyringInstall(key, writing(install)); err != nil {
 		return failed("install the new gossip key on every Consul agent", err)
 	}
-	ring, err := c.keyring(ctx)
+	ring, err := c.wholeKeyring(ctx, key, agents)
 	if err == nil && ring.Keys[key] < agents {
 		return fmt.Errorf("only %d of %d Consul agents have the new gossip key", ring.Keys[key], agents)
 	}
 	return err
 }
 
+// wholeKeyring is like keyring, but lists every key if that many agents answer. An agent lists only
+// about 20, and says so in a message. Whoever has the gossip key can install more, and hide one that
+// way. So wholeKeyring removes unused keys other than keep until the rest fits.
+func (c *Gossip) wholeKeyring(ctx context.Context, keep string, agents int) (api.KeyringResponse, error) {
+	for {
+		ring, err := c.keyring(ctx)
+		if err != nil || len(ring.Messages) == 0 || ring.NumNodes < agents { // a missing agent may use any key
+			return ring, err
+		}
+		removed, err := c.removeUnused(ctx, ring, keep)
+		if err != nil {
+			return ring, err
+		}
+		if removed == 0 {
+			return ring, fmt.Errorf("list the gossip keys: some agents list only a part: %v", ring.Messages)
+		}
+	}
+}
+
+// removeUnused removes the keys of ring with which no agent encrypts, except keep.
+func (c *Gossip) removeUnused(ctx context.Context, ring api.KeyringResponse, keep string) (removed int, err error) {
+	for key := range ring.Keys {
+		if key == keep || ring.PrimaryKeys[key] > 0 {
+			continue
+		}
+		if err := c.removeKey(ctx, key); err != nil {
+			return removed, err
+		}
+		removed++
+	}
+	return removed, nil
+}
+
+func (c *Gossip) removeKey(ctx context.Context, key string) error {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	if err := c.api.Operator().KeyringRemove(key, writing(ctx)); err != nil {
+		return failed("remove an old gossip key from every Consul agent", err)
+	}
+	return nil
+}
+
 // keyring counts the keys of the agents that are alive. Without a WAN, Consul has one keyring.
 func (c *Gossip) keyring(ctx context.Context) (api.KeyringResponse, error) {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
 	rings, err := c.api.Operator().KeyringList(reading(ctx))
 	if err != nil {
 		return api.KeyringResponse{}, failed("list the gossip keys", err)
@@ -94,9 +138,7 @@ func (c *Gossip) UseKey(ctx context.Context, key string) error {
 // KeepKey removes all gossip keys except key from every agent. It fails unless that many agents
 // encrypt with key. One that has missed the switch could never return to gossip.
 func (c *Gossip) KeepKey(ctx context.Context, key string, agents int) error {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
-	ring, err := c.keyring(ctx)
+	ring, err := c.wholeKeyring(ctx, key, agents)
 	if err != nil {
 		return err
 	}
@@ -107,8 +149,8 @@ func (c *Gossip) KeepKey(ctx context.Context, key string, agents int) error {
 		if old == key {
 			continue
 		}
-		if err := c.api.Operator().KeyringRemove(old, writing(ctx)); err != nil {
-			return failed("remove an old gossip key from every Consul agent", err)
+		if err := c.removeKey(ctx, old); err != nil {
+			return err
 		}
 	}
 	return nil

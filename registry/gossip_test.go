@@ -2,8 +2,13 @@ package registry_test
 
 import (
 	"context"
+	"crypto/rand"
+	"encoding/base64"
 	"slices"
+	"strings"
 	"testing"
+
+	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
@@ -118,4 +123,53 @@ func TestGossipKeyStaysForAFailedAgent(t *testing.T) {
 	}
 	check(t, c.Gossip.UseKey(ctx, key))
 	check(t, c.Gossip.KeepKey(ctx, key, 2))
+}
+
+// Whoever has the gossip key can install more keys on every agent. An agent lists only as many as
+// fit into 1 KiB, so a rotation must not take that list for the whole keyring.
+func TestRotationRemovesPlantedKeys(t *testing.T) {
+	t.Parallel()
+	a := registrytest.StartWith(t, registry.AgentConfig{Name: "a", Address: "127.10.1.78", DataDir: t.TempDir(),
+		GossipKey: certs.GossipKey(), Bootstrap: true})
+	c, attacker := a.Client(), rawClient(t, a).Operator()
+	list := func() *api.KeyringResponse {
+		rings, err := attacker.KeyringList(nil)
+		check(t, err)
+		return rings[0]
+	}
+	plant := func(size int) string {
+		key := base64.StdEncoding.EncodeToString([]byte(strings.Repeat(rand.Text(), 2)[:size]))
+		check(t, attacker.KeyringInstall(key, nil))
+		return key
+	}
+	rotate := func(t *testing.T) {
+		key := certs.GossipKey()
+		check(t, c.Gossip.AddKey(t.Context(), key, 1))
+		check(t, c.Gossip.UseKey(t.Context(), key))
+		check(t, c.Gossip.KeepKey(t.Context(), key, 1))
+		if keys := list().Keys; len(keys) != 1 {
+			t.Errorf("the agent still accepts %d other keys", len(keys)-1)
+		}
+	}
+
+	// The list also names the primary key. So it grows when a long key replaces a short one.
+	t.Run("the list just has room for the new key", func(t *testing.T) {
+		check(t, attacker.KeyringUse(plant(16), nil))
+		room := plant(32)
+		for _, size := range []int{32, 24, 16} {
+			last := plant(size)
+			for len(list().Messages) == 0 {
+				last = plant(size)
+			}
+			check(t, attacker.KeyringRemove(last, nil))
+		}
+		check(t, attacker.KeyringRemove(room, nil))
+		rotate(t)
+	})
+	t.Run("the list has no room for the new key", func(t *testing.T) {
+		for range 50 {
+			plant(32)
+		}
+		rotate(t)
+	})
 }
