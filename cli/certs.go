@@ -199,7 +199,7 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	view, err := m.view(ctx)
 	if err != nil {
-		return fmt.Errorf("%w; if certificates have expired, run 'understudy certs rotate --offline' on each host", err)
+		return fmt.Errorf("%w; if certificates have expired, run 'understudy certs rotate --offline' on each manager", err)
 	}
 	names := c.Args().Slice()
 	if len(names) == 0 {
