@@ -162,7 +162,9 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 	}
 	delete(view.Nodes, h.Record.Node.Name)
 	if others := slices.Sorted(maps.Keys(view.Nodes)); len(others) > 0 {
-		return fmt.Errorf("%w: %s; remove each with 'understudy cluster nodes remove NAME'", ErrNotLast, strings.Join(others, ", "))
+		return fmt.Errorf("%w: %s. To take only this host out, first run 'understudy cluster nodes remove %s' on a manager. "+
+			`To end the whole cluster, see "Take a cluster apart" in docs/guides/remove.md`,
+			ErrNotLast, strings.Join(others, ", "), h.Record.Node.Name)
 	}
 	return nil
 }

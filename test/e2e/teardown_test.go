@@ -36,7 +36,8 @@ func TestTeardown(t *testing.T) {
 	g.waitForFile(t, "kept.txt", "as it is", "node2")
 
 	expect(t, g.cluster(t, "node1", "teardown"), 2, "this removes node1 from its cluster; add --yes to confirm")
-	expect(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "other members: node2", "nodes remove NAME")
+	expect(t, g.cluster(t, "node1", "teardown", "--yes"), 1, "other members: node2", "Take a cluster apart")
+	expect(t, g.cluster(t, "node2", "teardown", "--yes"), 1, "other members: node1", "nodes remove node2")
 	expect(t, g.cluster(t, "node1", "nodes", "remove", "node2"), 0)
 	g.waitKnowsRemoval(t, "node2", "node1")
 	expect(t, g.cluster(t, "node2", "teardown", "--yes"), 0, "node2 no longer belongs to a cluster")
