@@ -2,6 +2,7 @@ package backup
 
 import (
 	"archive/tar"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -40,7 +41,7 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 	release := HoldFiles(ctx, r.reg, t.progress)
 	defer release()
 	p, err := repo.findKept(ctx, t.claim.Began, r.reg)
-	if err != nil {
+	if err = cmp.Or(err, p.CheckReadable()); err != nil {
 		return "", err
 	}
 	tables, err := r.drillDatabase(ctx, p, live, t.progress)

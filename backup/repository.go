@@ -30,6 +30,7 @@ import (
 
 	"github.com/understudy-ha/understudy/backup/pgbackrest"
 	"github.com/understudy-ha/understudy/backup/restic"
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/internal/command"
@@ -141,6 +142,18 @@ func readSecret(file string) (string, error) {
 type Contents struct {
 	Database pgbackrest.Info
 	Files    []backups.FileBackup // oldest first
+
+	// Unreadable has restic's message for each backup that Files lacks. One damaged backup must not
+	// stop the others, so this is no error of List.
+	Unreadable []string
+}
+
+// CheckReadable fails if Files lacks a backup. Nobody knows the time of that backup.
+func (c Contents) CheckReadable() error {
+	if len(c.Unreadable) == 0 {
+		return nil
+	}
+	return fmt.Errorf("restic cannot read %s of files: %s", cluster.Plural(len(c.Unreadable), "backup"), c.Unreadable[0])
 }
 
 // ErrEmpty means that the repository was not created yet, or is not mounted.
@@ -149,7 +162,7 @@ var ErrEmpty = errors.New("there is no repository")
 // List returns the backups.
 func (r *Repository) List(ctx context.Context) (c Contents, err error) {
 	if c.Database, err = r.Database.Info(ctx); err == nil {
-		c.Files, err = r.Files.List(ctx)
+		c.Files, c.Unreadable, err = r.Files.ListWithUnreadable(ctx)
 	}
 	if errors.Is(err, pgbackrest.ErrEmpty) || errors.Is(err, restic.ErrEmpty) {
 		err = fmt.Errorf("%w at %s; all managers must see the same directory, so check its mount", ErrEmpty, r.host.Config.Backup.Repository)

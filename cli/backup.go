@@ -131,11 +131,14 @@ func listBackups(c *urfave.Context) error {
 	})
 }
 
-// listAndWarn lists a repository, and warns if it holds two histories.
+// listAndWarn lists a repository, and warns if it has unreadable backups or two histories.
 func listAndWarn(c *urfave.Context, repo *backup.Repository) (backup.Contents, error) {
 	all, err := repo.List(c.Context)
 	if err != nil {
 		return all, err
+	}
+	if err := all.CheckReadable(); err != nil {
+		fmt.Fprintln(c.App.ErrWriter, "warning:", err)
 	}
 	two, err := repo.TwoHistories(c.Context, all.Database)
 	if two != "" {

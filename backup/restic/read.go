@@ -9,6 +9,7 @@ import (
 	"io"
 	"io/fs"
 	"net/url"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,11 +22,36 @@ import (
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
-// List returns the backups, oldest first.
-func (r *Repository) List(ctx context.Context) (all []backups.FileBackup, err error) {
-	out, err := r.read(ctx, command.Op{Label: "list the backups of files", Argv: []string{"snapshots", "--json"}})
-	if err != nil {
-		return nil, err
+// skipped collects the backups that restic has not read. It reports those only on stderr, and its
+// exit status is 0 even if it has read none.
+type skipped struct {
+	some []string // one message for each backup
+	all  error    // why it could not list them
+}
+
+// The first form is that of restic 0.14.
+var skippedBackup = regexp.MustCompile(`^(could not load snapshot [0-9a-f]|Ignoring ")`)
+
+func (s *skipped) note(line string) {
+	if strings.HasPrefix(line, "could not load snapshots:") {
+		s.all = errors.New("list the backups of files: restic " + line)
+	} else if skippedBackup.MatchString(line) {
+		s.some = append(s.some, line)
+	}
+}
+
+// List returns the backups that restic can read, oldest first.
+func (r *Repository) List(ctx context.Context) ([]backups.FileBackup, error) {
+	all, _, err := r.ListWithUnreadable(ctx)
+	return all, err
+}
+
+// ListWithUnreadable is like List, but also returns restic's message for each other backup.
+func (r *Repository) ListWithUnreadable(ctx context.Context) (all []backups.FileBackup, unreadable []string, err error) {
+	var left skipped
+	out, err := r.read(ctx, command.Op{Label: "list the backups of files", Argv: []string{"snapshots", "--json"}, Line: left.note})
+	if err = cmp.Or(err, left.all); err != nil {
+		return nil, nil, err
 	}
 	var snapshots []struct {
 		ID, Hostname string
@@ -33,7 +59,7 @@ func (r *Repository) List(ctx context.Context) (all []backups.FileBackup, err er
 		Tags, Paths  []string
 	}
 	if err := json.Unmarshal([]byte(out), &snapshots); err != nil {
-		return nil, fmt.Errorf("list the backups of files: %w", err)
+		return nil, nil, fmt.Errorf("list the backups of files: %w", err)
 	}
 	for _, s := range snapshots {
 		b := backups.FileBackup{ID: s.ID, At: s.Time, Node: s.Hostname, Paths: s.Paths, Users: map[int]string{}, Groups: map[int]string{}}
@@ -45,7 +71,7 @@ func (r *Repository) List(ctx context.Context) (all []backups.FileBackup, err er
 		}
 	}
 	slices.SortStableFunc(all, func(a, b backups.FileBackup) int { return a.At.Compare(b.At) })
-	return all, nil
+	return all, slices.Sorted(slices.Values(left.some)), nil
 }
 
 func readTag(b *backups.FileBackup, tag string) {
@@ -78,8 +104,12 @@ var ErrBinaryNames = errors.New("the backup has names that are not UTF-8")
 // Files lists a backup. The files lack the names of their owners, and the targets of links.
 func (r *Repository) Files(ctx context.Context, id string) (files []cluster.FileVersion, err error) {
 	var invalid error
+	var complaint string
+	isOpened := false // restic describes the backup first. It succeeds even if it cannot open that.
 	_, err = r.read(ctx, command.Op{Label: "list the files of backup " + id[:8], Argv: []string{"ls", "--json", id},
+		Line: func(line string) { complaint = line },
 		Out: command.Lines(func(line string) {
+			isOpened = true
 			var n struct {
 				Path     string
 				UID, GID int
@@ -99,6 +129,9 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 					Changed: n.CTime, Mode: n.Mode, Owner: &cluster.FileOwner{UID: n.UID, GID: n.GID}})
 			}
 		})})
+	if !isOpened {
+		invalid = fmt.Errorf("list the files of backup %s: restic cannot open it: %s", id[:8], complaint)
+	}
 	return files, cmp.Or(err, invalid)
 }
 

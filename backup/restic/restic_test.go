@@ -307,3 +307,17 @@ func TestAFileNameDoesNotMeanAWrongKey(t *testing.T) {
 		t.Errorf("got %.200v, want an unreadable file", err)
 	}
 }
+
+// restic ends with exit status 0 after each of these lines.
+func TestSkippedBackupsAreNoticed(t *testing.T) {
+	var s skipped
+	s.note("List(snapshot) returned error, retrying after 552ms: SlowDown")
+	s.note("could not load snapshot e44458c3: load <snapshot/e44458c37a>: invalid data returned")
+	s.note(`Ignoring "e44458c3": failed to load snapshot`)
+	if len(s.some) != 2 || s.all != nil {
+		t.Errorf("got %+v, want two backups", s)
+	}
+	if s.note("could not load snapshots: SlowDown"); s.all == nil {
+		t.Error("a failed listing counts as an empty one")
+	}
+}

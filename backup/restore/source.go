@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io/fs"
@@ -54,7 +55,23 @@ func (h *Host) find(ctx context.Context, at time.Time, work stage, reg *registry
 		return nil, err
 	}
 	point, err := repo.Find(ctx, at, reg)
+	err = cmp.Or(h.checkReadable(point.Contents), err)
 	return &past{Host: h, repo: repo, point: point, work: work, listed: map[cluster.FilePath][]cluster.FileVersion{}}, err
+}
+
+// checkReadable refuses to go on without a backup of files, which may be the one of the restored
+// time. With SkipDamaged it only warns.
+func (h *Host) checkReadable(c backup.Contents) error {
+	err := c.CheckReadable()
+	switch {
+	case err == nil:
+		return nil
+	case !h.SkipDamaged:
+		return fmt.Errorf("%w. Check the repository, and repeat the command. If the error stays, see docs/guides/restore.md; "+
+			"--skip-damaged restores from the other backups", err)
+	}
+	h.Show.Note(fmt.Sprintf("warning: files may be missing or too old, because %v", err))
+	return nil
 }
 
 // warnOfCopy warns if a copy of the cluster has written to the repository.
