@@ -129,7 +129,7 @@ func (e *events) recordTallies(now time.Time) {
 			e.record(fmt.Sprintf("%s is no longer active and takes back its unconfirmed removal of %s: %s", e.node, files, examples))
 		case replica.Revert:
 			e.record(fmt.Sprintf("%s reverted %s that changed there while it was not active, or that it found in a replaced folder: %s; "+
-				"see 'understudy files versions PATH'", e.node, files, examples))
+				"see 'understudy files versions PATH', or versions/FOLDER/local on a runner", e.node, files, examples))
 			t.notBefore = now.Add(time.Hour) // a service that writes on standbys must not flood the history
 		}
 	}

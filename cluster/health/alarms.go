@@ -124,7 +124,7 @@ func limitList[T any](list []T) []T { return list[:min(len(list), 1000)] }
 func (j *judge) offline(n Node) {
 	if n.WrongKey {
 		j.add(Offline, n.Name, Warning, "Either that host has an old or another identity, or the other managers were reverted to old snapshots "+
-			"and only it has the current data. Before you empty it, see \"Most voters were reverted\" in docs/guides/troubleshooting.md.",
+			"and it may have later data. Before you empty any host, see \"Most voters were reverted\" in docs/guides/troubleshooting.md.",
 			"%s (%s) answers with another key than the registered one", n.Name, n.Address)
 		return
 	}
