@@ -160,13 +160,21 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 	if err != nil {
 		return fmt.Errorf("list the other members: %w; if this node was removed, or their hosts are permanently lost, add --force to skip this check", err)
 	}
-	delete(view.Nodes, h.Record.Node.Name)
-	if others := slices.Sorted(maps.Keys(view.Nodes)); len(others) > 0 {
-		return fmt.Errorf("%w: %s. To take only this host out, first run 'understudy cluster nodes remove %s' on a manager. "+
-			`To end the whole cluster, see "Take a cluster apart" in docs/guides/remove.md`,
-			ErrNotLast, strings.Join(others, ", "), h.Record.Node.Name)
+	return checkIsLast(view, h.Record.Node.Name)
+}
+
+// checkIsLast fails if the cluster has a member other than self.
+func checkIsLast(view cluster.View, self string) error {
+	others := slices.DeleteFunc(slices.Sorted(maps.Keys(view.Nodes)), func(name string) bool { return name == self })
+	if len(others) == 0 {
+		return nil
 	}
-	return nil
+	advice := fmt.Sprintf("To take only this host out, first run 'understudy cluster nodes remove %s' on a manager", self)
+	if slices.Equal(view.Managers(), []string{self}) {
+		advice = "This is its only manager, so join another one before you take this host out"
+	}
+	return fmt.Errorf(`%w: %s. %s. To end the whole cluster, see "Take a cluster apart" in docs/guides/remove.md`,
+		ErrNotLast, strings.Join(others, ", "), advice)
 }
 
 // hasTombstone reports whether Consul says that this host was removed. A removal leaves only

@@ -270,6 +270,16 @@ func TestForcedTeardownStopsTheApplicationOfARunner(t *testing.T) {
 	}
 }
 
+// 'nodes remove' refuses the only manager, and advises a teardown.
+func TestTeardownAdvisesNoRemovalOfTheOnlyManager(t *testing.T) {
+	view := cluster.View{Nodes: map[string]cluster.Node{"a": {Name: "a", Kind: cluster.Manager}, "r": {Name: "r", Kind: cluster.Runner}}}
+	for self, want := range map[string]bool{"a": false, "r": true} {
+		if err := checkIsLast(view, self); !errors.Is(err, ErrNotLast) || strings.Contains(err.Error(), "nodes remove "+self) != want {
+			t.Errorf("on %s: got %v", self, err)
+		}
+	}
+}
+
 // A host without its key cannot learn of its removal, and cannot join again before a teardown.
 func TestTeardownWithoutKeyNamesForce(t *testing.T) {
 	h, _ := managerHost(t, false)
