@@ -38,10 +38,15 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 	if err := r.archiveNow(ctx, t); err != nil {
 		return "", err
 	}
+	return r.drillNewest(ctx, repo, t, live)
+}
+
+// drillNewest is the part of drill that reads the repository.
+func (r *runner) drillNewest(ctx context.Context, repo *Repository, t task, live []backups.Checksums) (string, error) {
 	release := HoldFiles(ctx, r.reg, t.progress)
 	defer release()
 	p, err := repo.findKept(ctx, t.claim.Began, r.reg)
-	if err = cmp.Or(err, p.CheckReadable()); err != nil {
+	if err = cmp.Or(p.CheckReadable(), err); err != nil {
 		return "", err
 	}
 	tables, err := r.drillDatabase(ctx, p, live, t.progress)

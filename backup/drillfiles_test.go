@@ -63,9 +63,21 @@ func TestADrillFailsIfADirectoryListingIsDamaged(t *testing.T) {
 	pack[20]++ // in the first listing, which is that of d
 	must(t, os.Chmod(packs[0], 0o600))
 	must(t, os.WriteFile(packs[0], pack, 0o600))
-	cause := regexp.MustCompile(`exit status \d: (decrypting blob .* failed|panic: )`) // restic 0.18.0 crashes
+	// restic 0.18.0 crashes, and 0.18.1 prints JSON.
+	cause := regexp.MustCompile(`exit status \d: ((\{.*"message":")?decrypting blob .* failed|panic: )`)
 	if got, err := r.drillFiles(t.Context(), b, func(string) {}); err == nil || !cause.MatchString(errorText(err)) {
 		t.Errorf("got %q and %v, want restic's error", got, err)
+	}
+}
+
+// restic passes over such a backup, so the drill would read an older one.
+func TestADrillFailsIfABackupIsUnreadable(t *testing.T) {
+	t.Parallel()
+	r, ctx := newRepository(t, pgtest.Dir(t), "127.71.2.62"), t.Context()
+	damaged := filepath.Join(r.Files.Location, "snapshots", strings.Repeat("ab", 32))
+	must(t, os.WriteFile(damaged, make([]byte, 300), 0o644))
+	if _, err := new(runner).drillNewest(ctx, r, task{}, nil); err == nil || !strings.Contains(err.Error(), "abababab") {
+		t.Errorf("the drill ends with %v, want the name of the backup", err)
 	}
 }
 
