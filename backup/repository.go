@@ -143,8 +143,8 @@ type Contents struct {
 	Database pgbackrest.Info
 	Files    []backups.FileBackup // oldest first
 
-	// Unreadable has restic's message for each backup that Files lacks. One damaged backup must not
-	// stop the others, so this is no error of List.
+	// Unreadable has restic's message for each backup that Files lacks. This is no error of List,
+	// because the backups of the database must continue. restic refuses new backups of files.
 	Unreadable []string
 }
 
@@ -153,7 +153,8 @@ func (c Contents) CheckReadable() error {
 	if len(c.Unreadable) == 0 {
 		return nil
 	}
-	return fmt.Errorf("restic cannot read %s of files: %s", cluster.Plural(len(c.Unreadable), "backup"), c.Unreadable[0])
+	return fmt.Errorf(`restic cannot read %s of files: %s. See "If restic cannot read a backup" in docs/guides/backups.md`,
+		cluster.Plural(len(c.Unreadable), "backup"), c.Unreadable[0])
 }
 
 // ErrEmpty means that the repository was not created yet, or is not mounted.

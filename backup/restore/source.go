@@ -67,8 +67,7 @@ func (h *Host) checkReadable(c backup.Contents) error {
 	case err == nil:
 		return nil
 	case !h.SkipDamaged:
-		return fmt.Errorf("%w. Check the repository, and repeat the command. If the error stays, see docs/guides/restore.md; "+
-			"--skip-damaged restores from the other backups", err)
+		return fmt.Errorf("%w. If the error stays when you repeat the command, add --skip-damaged to restore from the other backups", err)
 	}
 	h.Show.Note(fmt.Sprintf("warning: files may be missing or too old, because %v", err))
 	return nil
