@@ -128,3 +128,24 @@ func TestARemovedNodeIsNoCopy(t *testing.T) {
 		}
 	}
 }
+
+func TestSafetySaysThatCommitsWaitInStrict(t *testing.T) {
+	for _, c := range []struct {
+		mode    string
+		k, lost int
+		waits   bool
+	}{
+		{"strict", 1, 1, false}, {"strict", 1, 2, true}, {"strict", 2, 1, true}, {"available", 1, 2, false},
+	} {
+		s := healthy()
+		s.Nodes[2].Kind, s.Nodes[2].Report = cluster.Manager, s.Nodes[1].Report // a second standby
+		s.View.Info.Options = cluster.Options{"sync_mode": c.mode}
+		s.View.Sync.K, s.Nodes[0].Report.Quorum.K = c.k, c.k
+		for i := range c.lost {
+			s.Nodes[1+i].Report.Streaming = false
+		}
+		if got := s.Safety(); strings.Contains(got, "NEW COMMITS WAIT") != c.waits {
+			t.Errorf("%+v: the safety is %q", c, got)
+		}
+	}
+}

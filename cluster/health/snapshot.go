@@ -168,7 +168,11 @@ func (s Snapshot) Safety() string {
 	case set.K == 0 && s.View.SyncMode() == cluster.Async:
 		return "AT RISK: with sync_mode=async, a failover can lose the last commits"
 	case set.K > 0:
-		return fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
+		text := fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
+		if s.View.SyncMode() == cluster.Strict && len(s.Standbys()) < s.Node(s.Active()).Report.Quorum.K {
+			text += "; NEW COMMITS WAIT, because too few standbys stream for sync_mode=strict"
+		}
+		return text
 	case s.View.Sync.K > 0:
 		return "AT RISK: a standby was removed, so some acknowledged commits may be on " + set.Active +
 			" alone until another has caught up"
