@@ -158,6 +158,10 @@ func TestAFullStandbyReportsNoRoomWhileAPeerHasTheFile(t *testing.T) {
 	a.write("x", strings.Repeat("x", 2<<20))
 	a.sendTo(c)
 	b.fails("no space left")
+	eventually(t, "b knows that c has the file", func() bool {
+		p := b.engine.comparePeers()["c"]
+		return p.ready && p.here.Changes == 1
+	})
 	a.stop()
 	for end := time.Now().Add(time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		if !b.report().NoRoom || c.report().NoRoom {
