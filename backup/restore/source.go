@@ -59,8 +59,7 @@ func (h *Host) find(ctx context.Context, at time.Time, work stage, reg *registry
 	return &past{Host: h, repo: repo, point: point, work: work, listed: map[cluster.FilePath][]cluster.FileVersion{}}, err
 }
 
-// checkReadable refuses to go on without a backup of files, which may be the one of the restored
-// time. With SkipDamaged it only warns.
+// checkReadable fails if a backup of files is unreadable. With SkipDamaged it only warns.
 func (h *Host) checkReadable(c backup.Contents) error {
 	err := c.CheckReadable()
 	switch {
