@@ -7,10 +7,8 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/binary"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -22,8 +20,6 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
-	"github.com/understudy-ha/understudy/internal/command"
-	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
 
 // Backups is what backups need from the running server. PostgreSQL's own archiver stays off: a
@@ -235,87 +231,6 @@ func (s *lineSum) Write(p []byte) (int, error) {
 		}
 	}
 	return len(p), nil
-}
-
-// Locale is what Load needs to create a server like the one that was dumped.
-type Locale struct {
-	Encoding string `json:"encoding"`
-	Collate  string `json:"collate"`
-	CType    string `json:"ctype"`
-
-	// ICU is the locale if ICU is the provider. It is empty in older snapshots.
-	ICU string `json:"icu_locale,omitempty"`
-
-	// The server's defaults, with which Load fills materialized views. A database's settings in the
-	// dump override them. Empty means PostgreSQL's default, as in older snapshots.
-	TimeZone   string `json:"timezone,omitempty"`
-	TextSearch string `json:"default_text_search_config,omitempty"`
-
-	// HasPinnedMoney is false in older snapshots, whose money has the format of its database.
-	HasPinnedMoney bool `json:"pinned_money,omitempty"`
-
-	// HasDataChecksums is false in older snapshots too.
-	HasDataChecksums bool `json:"data_checksums,omitempty"`
-}
-
-// localeSQL reads the defaults from the files, because a session has the settings of its database.
-// Version 17 renames daticulocale to datlocale.
-const localeSQL = `with files as (select lower(name) as name, setting, seqno from pg_file_settings where error is null)
-	select json_build_object('encoding', pg_encoding_to_char(encoding), 'collate', datcollate, 'ctype', datctype,
-		'icu_locale', case datlocprovider when 'i'
-			then coalesce(to_json(d)->>'datlocale', to_json(d)->>'daticulocale') end,
-		'data_checksums', current_setting('data_checksums')::boolean,
-		'timezone', (select setting from files where name = 'timezone' order by seqno desc limit 1),
-		'default_text_search_config', (select setting from files where name = 'default_text_search_config' order by seqno desc limit 1))
-	from pg_database d where datname = 'postgres'`
-
-// login returns the arguments for a client program. It logs in as the superuser if the server is
-// not prepared for a cluster.
-func (s *Setup) login(ctx context.Context) ([]string, error) {
-	login := []string{"--no-password", "--host=" + s.cfg.SocketDir, "--port=" + strconv.Itoa(s.cfg.Port), "--username=" + AdminRole}
-	if !s.cfg.isPrepared() {
-		dirs, err := s.data.configured(ctx, "unix_socket_directories")
-		if err != nil {
-			return nil, err
-		}
-		dir, _, _ := strings.Cut(dirs, ",")
-		login[1], login[3] = "--host="+strings.TrimSpace(dir), "--username="+s.cfg.Superuser
-	}
-	return login, nil
-}
-
-// closedSQL lists the databases that pg_dumpall would skip without a word.
-const closedSQL = `select string_agg(quote_ident(datname), ', ') from pg_database where not datallowconn and datname <> 'template0'`
-
-// Dump writes all databases and roles as SQL. A role that changes its objects meanwhile can make
-// pg_dump run its code as a superuser; see the known limits in docs/explanation/security.md.
-func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
-	login, err := s.login(ctx)
-	if err != nil {
-		return l, err
-	}
-	query := func(label, sql string) (string, error) {
-		return s.user.Run(ctx, command.Op{Label: label,
-			Argv: append([]string{s.cfg.bin("psql"), "-XAt", "--dbname=postgres", "-c", sql}, login...), Env: pinned.Env()})
-	}
-	closed, err := query("list the databases", closedSQL)
-	if err != nil {
-		return l, err
-	}
-	if closed = strings.TrimSpace(closed); closed != "" {
-		return l, fmt.Errorf("a dump would leave out databases that allow no connections: %s; run 'alter database NAME allow_connections true'", closed)
-	}
-	out, err := query("read the locale", localeSQL)
-	if err != nil {
-		return l, err
-	}
-	if err := json.Unmarshal([]byte(out), &l); err != nil {
-		return l, fmt.Errorf("read the locale: %w", err)
-	}
-	l.HasPinnedMoney = true
-	_, err = s.user.Run(ctx, command.Op{Label: "dump the database",
-		Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.EnvWithMoney(), Out: to})
-	return l, err
 }
 
 // isPrepared reports whether Prepare has configured the server for a cluster.

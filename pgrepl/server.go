@@ -36,6 +36,7 @@
 //	walscan.go     reads WAL with pg_waldump; committimes.go says when data last changed
 //	files.go       runs programs and writes files as PostgreSQL's user
 //	backups.go     what backups need; recovery.go and scratch.go restore into a scratch server
+//	dump.go        dumps a server as SQL, for a snapshot
 //	archive.go     runs the operator's archive_command before a rewind; backups do not use it
 //	jobs.go        the role and schema of the job queue; drill.go those of a failover drill
 //	helper/        postgres-helper and its client
