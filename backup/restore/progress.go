@@ -48,7 +48,9 @@ type Progress struct {
 func (p Progress) HasStopped() bool { return slices.Contains(p.Done, stepStop) }
 
 // IsTearingDown reports whether the restore of a snapshot has begun to replace this host's cluster.
-func (p Progress) IsTearingDown() bool { return p.Former != nil && slices.Contains(p.Done, stepFetch) }
+func (p Progress) IsTearingDown() bool {
+	return p.Former != nil && (p.Inherited || slices.Contains(p.Done, stepFetch))
+}
 
 func (h *Host) progressFile() string { return filepath.Join(h.Layout.Restore(), "progress.json") }
 func (h *Host) wantedFile() string   { return filepath.Join(h.Layout.Restore(), "files.json") }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
@@ -69,6 +70,19 @@ func TestSecondRestoreCannotCancelTheFirst(t *testing.T) {
 	for range 2 {
 		if run(); !h.IsStopped(t.Context()) || h.Cancel(t.Context()) == nil {
 			t.Fatal("the host counts as unchanged")
+		}
+	}
+}
+
+// The restore of a snapshot fails between two clusters, and another snapshot fails early. Commands
+// must still let the operator continue, although the host has half a cluster.
+func TestSecondSnapshotRemembersTheTeardown(t *testing.T) {
+	h, from := newHost(t), &emptySource{}
+	for _, from.filesErr = range []error{nil, syscall.EIO} {
+		j := &job{Host: h, Progress: Progress{Former: &node.Record{}}, open: func(context.Context) (source, error) { return from, nil }}
+		_, err := j.run(t.Context(), append(j.prepare(), step{"tear down", func(context.Context) error { return syscall.EIO }}))
+		if p, _ := h.Unfinished(); !errors.Is(err, syscall.EIO) || !p.IsTearingDown() {
+			t.Fatalf("got %v, and the progress %+v", err, p)
 		}
 	}
 }

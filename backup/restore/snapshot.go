@@ -357,8 +357,11 @@ func (h *Host) FromSnapshot(ctx context.Context, s *Snapshot, p Progress) (Kept,
 
 func quiet(string, bool, error) {}
 
+// tearDown forces its way only through a cluster that an earlier restore has half started. That one
+// has no other member, and may have no Consul to say so.
 func (j *job) tearDown(ctx context.Context) error {
-	if _, err := membership.Teardown(ctx, j.Host.Host, false, quiet); !errors.Is(err, node.ErrNotMember) {
+	isHalfStarted := j.Record.Command == "start" && !j.Record.Member && !j.Record.Removed
+	if _, err := membership.Teardown(ctx, j.Host.Host, isHalfStarted, quiet); !errors.Is(err, node.ErrNotMember) {
 		return err
 	}
 	return nil

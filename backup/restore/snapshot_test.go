@@ -19,6 +19,20 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
+// A restore was interrupted before it had started Consul again, and another snapshot follows. A
+// member without Consul may have other members, so its teardown must not begin.
+func TestSnapshotTearsDownAHalfStartedCluster(t *testing.T) {
+	for _, isMember := range []bool{false, true} {
+		h := newHost(t)
+		h.Config.Services.Manager = "exec" // no init runs, so the first step fails
+		h.Record.Command, h.Record.Member = "start", isMember
+		err := (&job{Host: h}).tearDown(t.Context())
+		if hasBegun := h.Record.Command == "teardown"; hasBegun == isMember {
+			t.Errorf("member: %t; the teardown has begun: %t; %v", isMember, hasBegun, err)
+		}
+	}
+}
+
 // Whoever loads this schema calls the function, even without rows.
 func TestCreatingASnapshotRunsNoCodeOfTheApplication(t *testing.T) {
 	t.Parallel()
