@@ -174,16 +174,14 @@ func (j *judge) cluster() {
 }
 
 func (j *judge) protection() {
-	const remedy = "Bring a standby back, or join a new one."
-	const inStrict = "Bring a standby back, or remove a manager that is gone with 'understudy cluster nodes remove'."
-	settings, needed := j.Node(j.active).Report.Settings, j.Node(j.active).Report.Quorum.K
+	settings := j.Node(j.active).Report.Settings
 	switch mode, none := j.View.SyncMode(), len(j.Standbys()) == 0; {
-	case mode == cluster.Strict && none:
-		j.add(Unprotected, "", Critical, inStrict, "no standby streams, so commits on %s wait", j.active)
-	case mode == cluster.Strict && len(j.Standbys()) < needed: // the sync key may still have a lower k
-		j.add(Unprotected, "", Critical, inStrict, "fewer than %d standbys stream, so commits on %s wait", needed, j.active)
-	case mode == cluster.Async && none, mode == cluster.Available && j.View.Sync.K == 0:
-		j.add(Unprotected, "", Critical, remedy, "no synchronous standby is left: new commits are on %s alone", j.active)
+	case j.lacksStandbys(j.Node(j.active)):
+		j.add(Unprotected, "", Critical, "Bring a standby back, or remove a manager that is gone with 'understudy cluster nodes remove'.",
+			"too few standbys stream for sync_mode=strict, so commits on %s wait", j.active)
+	case mode != cluster.Available && none, mode == cluster.Available && j.View.Sync.K == 0:
+		j.add(Unprotected, "", Critical, "Bring a standby back, or join a new one.",
+			"no synchronous standby is left: new commits are on %s alone", j.active)
 	case mode == cluster.Strict && j.View.Sync.K == 0:
 		j.add(Unprotected, "", Critical, "See 'journalctl -u understudy-handler-runner' there.", "commits on %s wait for no standby", j.active)
 	case settings.FalseStandby != "":

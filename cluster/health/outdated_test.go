@@ -1,6 +1,7 @@
 package health
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -129,23 +130,33 @@ func TestARemovedNodeIsNoCopy(t *testing.T) {
 	}
 }
 
-func TestSafetySaysThatCommitsWaitInStrict(t *testing.T) {
-	for _, c := range []struct {
-		mode    string
-		k, lost int
-		waits   bool
+func TestSafetyAndTheAlarmAgreeOnWhetherCommitsWait(t *testing.T) {
+	for name, c := range map[string]struct {
+		mode                     string
+		published, applied, lost int // k in the sync key and in PostgreSQL; standbys of two
+		waits                    bool
 	}{
-		{"strict", 1, 1, false}, {"strict", 1, 2, true}, {"strict", 2, 1, true}, {"available", 1, 2, false},
+		"one standby is enough":     {"strict", 1, 1, 1, false},
+		"none streams":              {"strict", 1, 1, 2, true},
+		"one of two streams":        {"strict", 2, 2, 1, true},
+		"strict began without any":  {"strict", 0, 1, 2, true},
+		"the active node is silent": {"strict", 1, 0, 2, true},
+		"the only manager":          {"strict", 0, 0, 2, false},
+		"available":                 {"available", 1, 1, 2, false},
 	} {
 		s := healthy()
 		s.Nodes[2].Kind, s.Nodes[2].Report = cluster.Manager, s.Nodes[1].Report // a second standby
 		s.View.Info.Options = cluster.Options{"sync_mode": c.mode}
-		s.View.Sync.K, s.Nodes[0].Report.Quorum.K = c.k, c.k
+		s.View.Sync.K, s.Nodes[0].Report.Quorum.K = c.published, c.applied
 		for i := range c.lost {
 			s.Nodes[1+i].Report.Streaming = false
 		}
 		if got := s.Safety(); strings.Contains(got, "NEW COMMITS WAIT") != c.waits {
-			t.Errorf("%+v: the safety is %q", c, got)
+			t.Errorf("%s: the safety is %q", name, got)
+		}
+		saysWait := func(a Alarm) bool { return strings.HasSuffix(a.Text, "commits on a wait") }
+		if got := Alarms(s); slices.ContainsFunc(got, saysWait) != c.waits {
+			t.Errorf("%s: the alarms are %+v", name, got)
 		}
 	}
 }

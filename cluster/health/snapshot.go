@@ -93,6 +93,12 @@ func (s Snapshot) Standbys() (names []string) {
 	return names
 }
 
+// lacksStandbys reports whether commits on a node wait until more standbys stream. PostgreSQL's
+// quorum says how many they need. The sync key may have a lower k, but is known without a report.
+func (s Snapshot) lacksStandbys(n Node) bool {
+	return s.View.SyncMode() == cluster.Strict && len(s.Standbys()) < max(n.Report.Quorum.K, s.View.Sync.K)
+}
+
 // Copies returns how many nodes hold every acknowledged commit.
 func (s Snapshot) Copies() int {
 	if s.CutOff != "" {
@@ -131,7 +137,7 @@ func (s Snapshot) Reason() string {
 	winner := s.Node(s.View.Elected.Node)
 	reason := s.View.Elected.Reason
 	promoting := s.Active() == "" && winner.Report.State == cluster.Promoting
-	if promoting && s.View.SyncMode() == cluster.Strict && len(s.Standbys()) == 0 {
+	if promoting && s.lacksStandbys(winner) {
 		reason += "; with sync_mode=strict, " + winner.Name + " waits for a standby before it opens"
 	}
 	for _, n := range s.Nodes {
@@ -152,8 +158,15 @@ func (s Snapshot) Reason() string {
 	return cmp.Or(s.Undecided(), reason)
 }
 
-// Safety says in one sentence how safe acknowledged commits are.
+// Safety says in one sentence how safe acknowledged commits are, and whether new ones wait.
 func (s Snapshot) Safety() string {
+	if active := s.Active(); active != "" && s.CutOff == "" && s.lacksStandbys(s.Node(active)) {
+		return s.safetyOfAcknowledged() + "; NEW COMMITS WAIT, because too few standbys stream for sync_mode=strict"
+	}
+	return s.safetyOfAcknowledged()
+}
+
+func (s Snapshot) safetyOfAcknowledged() string {
 	alarm, outdated := s.Outdated()
 	settings := s.Node(s.Active()).Report.Settings
 	switch set := s.remaining(); {
@@ -168,11 +181,7 @@ func (s Snapshot) Safety() string {
 	case set.K == 0 && s.View.SyncMode() == cluster.Async:
 		return "AT RISK: with sync_mode=async, a failover can lose the last commits"
 	case set.K > 0:
-		text := fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
-		if s.View.SyncMode() == cluster.Strict && len(s.Standbys()) < s.Node(s.Active()).Report.Quorum.K {
-			text += "; NEW COMMITS WAIT, because too few standbys stream for sync_mode=strict"
-		}
-		return text
+		return fmt.Sprintf("every acknowledged commit is on %s and on %d of %v", set.Active, set.K, set.Members)
 	case s.View.Sync.K > 0:
 		return "AT RISK: a standby was removed, so some acknowledged commits may be on " + set.Active +
 			" alone until another has caught up"
