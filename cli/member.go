@@ -60,8 +60,8 @@ func openMember(c *urfave.Context) (*member, error) {
 	return m, nil
 }
 
-// openManager is openMember for commands that change the cluster's state in Consul. It refuses to
-// run on a runner or a witness.
+// openManager is openMember for commands that change the cluster, or read what only managers may
+// read. It refuses to run on a runner or a witness.
 func openManager(c *urfave.Context) (*member, error) {
 	m, err := openMember(c)
 	if err != nil || m.host.Record.Node.Kind == cluster.Manager {
@@ -73,7 +73,7 @@ func openManager(c *urfave.Context) (*member, error) {
 		return nil, err
 	}
 	self := m.host.Record.Node
-	return nil, fmt.Errorf("%s is a %s and may not change the cluster; run the command on a manager: %s",
+	return nil, fmt.Errorf("%s is a %s; run the command on a manager: %s",
 		self.Name, self.Kind, strings.Join(view.Managers(), ", "))
 }
 

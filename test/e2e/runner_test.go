@@ -92,7 +92,7 @@ func runnerRefuses(t *testing.T, g *testCluster) {
 	expect(t, g.join(t, "runner1", g.token(t, "node2", "--kind", "runner"), "node1"), 1, "already a member of a cluster: it is runner1")
 	for _, c := range [][]string{{"token", "create"}, {"token", "list"}, {"options", "set", "sync_mode=strict"}, {"nodes", "update", "node1", "--options", "priority=3"},
 		{"nodes", "remove", "runner1"}, {"pause"}} {
-		expect(t, g.cluster(t, "runner1", c...), 1, "runner1 is a runner and may not change the cluster; run the command on a manager: node1, node2, node3")
+		expect(t, g.cluster(t, "runner1", c...), 1, "runner1 is a runner; run the command on a manager: node1, node2, node3")
 	}
 	// The active node serves a runner's requests too.
 	target := before.Standbys()[0]

@@ -85,7 +85,7 @@ func witnessRefuses(t *testing.T, g *testCluster) {
 	expect(t, g.cluster(t, "node2", "set-active", "witness"), 1, refusal, "node1, node2")
 	expect(t, g.cluster(t, "witness", "set-active", "--allow-data-loss", "witness"), 1, refusal)
 	expect(t, g.cluster(t, "node1", "options", "set", "preferred_primary=witness"), 1, refusal)
-	expect(t, g.cluster(t, "witness", "token", "create"), 1, "is a witness and may not change the cluster")
+	expect(t, g.cluster(t, "witness", "token", "create"), 1, "is a witness; run the command on a manager")
 	if s := g.waitHealthy(t, "witness", 3); s.Epoch != 1 {
 		t.Errorf("the epoch is %d after requests that were refused", s.Epoch)
 	}
