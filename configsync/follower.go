@@ -106,6 +106,22 @@ func (p *follower) step(r Round) (string, error) {
 }
 
 func (p *follower) save(s state) error {
+	if err := p.writeState(s); err != nil {
+		return fmt.Errorf("save the revision in %s: %w", filepath.Dir(p.file), withoutNames(err))
+	}
+	return nil
+}
+
+// withoutNames reduces an error to that of the system call. The names of temporary files and of
+// versions change with each attempt, and each new text of a problem is an event.
+func withoutNames(err error) error {
+	if errno, ok := errors.AsType[syscall.Errno](err); ok {
+		return errno
+	}
+	return err
+}
+
+func (p *follower) writeState(s state) error {
 	if err := os.MkdirAll(filepath.Dir(p.file), 0o700); err != nil {
 		return err
 	}
@@ -180,7 +196,7 @@ func (p *follower) record(have files) (string, error) {
 	old := p.state
 	kept, err := p.keep(old.Files)
 	if err != nil {
-		return "", fmt.Errorf("keep the previous version: %w", err)
+		return "", fmt.Errorf("keep the previous version in %s: %w", p.versions, withoutNames(err))
 	}
 	last, past, epoch := old.Revision, old.Past, p.activeIn
 	if last.ID == "" { // the files may have changed long ago, so they must lose to a missed revision
@@ -243,7 +259,7 @@ func (p *follower) replaceFiles(have, want files) (kept string, err error) {
 		return "", err
 	}
 	if kept, err = p.keep(have); err != nil {
-		return "", fmt.Errorf("keep the previous version: %w", err)
+		return "", fmt.Errorf("keep the previous version in %s: %w", p.versions, withoutNames(err))
 	}
 	if err = p.tree.write(have, want); errors.Is(err, syscall.EROFS) {
 		err = fmt.Errorf("%w; run 'understudy install-permissions', and restart understudy-config-helper", err)
