@@ -57,8 +57,8 @@ type follower struct {
 
 	seen   files // what the last round has read
 	seenAt time.Time
-	// activeIn is the epoch in which this node was active, until its last edit is recorded. It is not
-	// saved: after a power cut, a changed file may be half written.
+	// activeIn is the epoch in which this node was active, until it has tried to record its last edit.
+	// It is not saved: after a power cut, a changed file may be half written.
 	activeIn cluster.Epoch
 	reverts  []time.Time
 	kept     files // the version that was kept last
@@ -98,7 +98,11 @@ func (p *follower) step(r Round) (string, error) {
 		Pending: p.state.Pending, Differs: differs, Settled: time.Since(p.seenAt) >= p.settle,
 	}) {
 	case cluster.ConfigRecord:
-		return p.record(have)
+		event, err := p.record(have)
+		if err != nil { // a full disk may have cut the files short, so no successor gets them later
+			p.activeIn = 0
+		}
+		return event, err
 	case cluster.ConfigInstall:
 		return p.install(have, r.Active, maintained)
 	}

@@ -54,3 +54,30 @@ func TestAFullDiskCausesOneEvent(t *testing.T) {
 	b.write("secret", "three", 0o640)
 	expectOneEvent(func() { b.lead(2) })
 }
+
+// A write to a full disk cuts the file short. That must not reach the successor when there is room
+// again, because the successor restarts the application with it.
+func TestEditThatAFormerActiveNodeCannotRecordIsUndone(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	fill, makeRoom := b.smallDisk()
+	b.follow(a)
+	b.lead(2, a)
+	fill()
+	b.write("secret", "tw", 0o640)
+	b.lead(2, a)
+	a.lead(3, b)
+	b.follow(a)
+	b.problemIs("no space left on device")
+
+	makeRoom()
+	b.follow(a)
+	a.lead(3, b)
+	a.has("secret", "one")
+	b.has("secret", "one")
+	b.has(b.reported("in place of")+"/secret", "tw")
+}
