@@ -243,8 +243,8 @@ func CheckRoom(dir string, files []cluster.FileVersion) error {
 		return err
 	}
 	defer d.Close()
-	if err := d.CheckRoom(size); err != nil {
-		return fmt.Errorf("%w; %s are needed there", err, cluster.FormatBytes(size))
+	if err := d.CheckRoomFor(int64(len(files)), size); err != nil {
+		return fmt.Errorf("%w; %s and %s are needed there", err, cluster.FormatBytes(size), cluster.Plural(len(files), "inode"))
 	}
 	return nil
 }

@@ -91,6 +91,37 @@ func TestFullDiskShowsBeforeTheOutage(t *testing.T) {
 	}
 }
 
+// A restore copies each file before it removes any, and each copy takes an inode.
+func TestLackOfInodesShowsBeforeTheOutage(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	for name, c := range map[string]struct {
+		disk, file string
+		count      int
+		fits       bool
+	}{
+		"the copies fit":                   {"", "/data/%d", 60, true},
+		"the copies do not fit":            {"", "/data/%d", 120, false},
+		"their directories do not fit":     {"", "/data/%d/file", 55, false},
+		"the removals free the last inode": {"/data", "/data/%d", 199, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newFilesJob(t, 0)
+			mountDisk(t, j.Layout.Root+c.disk)
+			must(t, syscall.Mount("", j.Layout.Root+c.disk, "", syscall.MS_REMOUNT, "nr_inodes=200"))
+			for i := range c.count {
+				file := j.Layout.Root + fmt.Sprintf(c.file, i)
+				must(t, errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, nil, 0o644)))
+			}
+			_, err := j.run(t.Context(), append(j.prepare(), step{stepStop, j.stopUnits}, step{stepFiles, j.replaceFiles}))
+			if c.fits && err != nil || !c.fits && (j.HasStopped() || !errors.Is(err, syscall.ENOSPC)) {
+				t.Errorf("got %v after the steps %q", err, j.Done)
+			}
+		})
+	}
+}
+
 // The application chooses the targets of its links, so root keeps them as plain files.
 func TestLinksAreKeptAsText(t *testing.T) {
 	j := newFilesJob(t, 0)

@@ -39,10 +39,11 @@ func checkRoom(dir string, changes backups.Changes, from stage) error {
 		diskOf[f.Path] = disks[device]
 	}
 	changes.Remove, changes.Replace = withoutHoles(root, changes.Remove), withoutHoles(root, changes.Replace)
-	needed := changes.RoomNeeded(diskOf, string(from))
-	for _, disk := range slices.Sorted(maps.Keys(needed)) {
-		if err := checkDisk(disk, needed[disk]); err != nil {
-			return fmt.Errorf("the files need %s more on the disk of %s: %w; make room there", cluster.FormatBytes(needed[disk]), disk, err)
+	bytes, inodes := changes.RoomNeeded(diskOf, string(from)), changes.InodesNeeded(diskOf, string(from))
+	for _, disk := range slices.Sorted(maps.Keys(bytes)) {
+		if err := checkDisk(disk, bytes[disk], inodes[disk]); err != nil {
+			return fmt.Errorf("the files need %s and %s more on the disk of %s: %w; make room there",
+				cluster.FormatBytes(bytes[disk]), cluster.Plural(int(inodes[disk]), "inode"), disk, err)
 		}
 	}
 	return nil
@@ -78,16 +79,16 @@ func withoutHoles(root *tree.Dir, files []cluster.FileVersion) []cluster.FileVer
 	return files
 }
 
-func checkDisk(dir string, bytes int64) error {
+func checkDisk(dir string, bytes, inodes int64) error {
 	d, err := tree.Open(dir)
 	if err != nil {
 		return err
 	}
 	defer d.Close()
-	if bytes == 0 { // the restore may be what frees the inodes
+	if bytes == 0 && inodes == 0 { // the restore may be what frees the inodes
 		return d.CheckWritable()
 	}
-	return d.CheckRoom(bytes)
+	return d.CheckRoomFor(inodes, bytes)
 }
 
 // databaseReserve is what a snapshot leaves free on the disk of the database, as a restore does.

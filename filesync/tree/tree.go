@@ -253,13 +253,16 @@ func (d *Dir) CheckWritable() error { return d.checkDisk(func(*unix.Statfs_t) er
 
 // CheckRoom returns an error unless the file system is writable and has room for a new name with
 // so many bytes.
-func (d *Dir) CheckRoom(bytes int64) error {
+func (d *Dir) CheckRoom(bytes int64) error { return d.CheckRoomFor(0, bytes) }
+
+// CheckRoomFor is CheckRoom for many new names, which take so many inodes.
+func (d *Dir) CheckRoomFor(inodes, bytes int64) error {
 	return d.checkDisk(func(s *unix.Statfs_t) error {
 		free, total := int64(s.Bavail)*s.Bsize, int64(s.Blocks)*s.Bsize
 		switch {
 		case bytes > 0 && total > 0 && free-bytes < min(total/100, maxReserve):
 			return unix.ENOSPC
-		case s.Ffree < min(s.Files/100, maxInodeReserve): // Files is zero without a limit, as on btrfs
+		case s.Files > 0 && s.Ffree < uint64(inodes)+min(s.Files/100, maxInodeReserve): // btrfs has no limit
 			return fmt.Errorf("too few inodes are free: %w", unix.ENOSPC)
 		}
 		return nil
