@@ -144,6 +144,9 @@ func (s *Scratch) fork(ctx context.Context, r Recovery, next wal.Timeline, promo
 	// PostgreSQL takes the first number above the target for which it finds no history file.
 	var placeholders []string
 	for tl := r.Timeline + 1; tl < next; tl++ {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
 		file := s.Backups.WALFile(tl.HistoryFile())
 		if err := s.write(file, ""); err != nil {
 			return err

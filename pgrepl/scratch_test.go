@@ -2,10 +2,12 @@ package pgrepl_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -257,5 +259,23 @@ DROP DATABASE postgres WITH (FORCE);
 	err = scratch.Load(ctxOf(t), pgrepl.Locale{Encoding: "UTF8", Collate: "C", CType: "C"}, strings.NewReader(dump))
 	if err == nil || !strings.Contains(err.Error(), `database "postgres" does not exist`) {
 		t.Errorf("got %v, want the server's refusal", err)
+	}
+}
+
+// A restore writes a file for each timeline that it skips, which can take minutes.
+func TestRecoveryStopsSkippingTimelinesWhenCanceled(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.188")
+	scratch, err := n.NewScratch(n.Instance.DataDir+".restore", 0)
+	must(t, err)
+	defer scratch.Close()
+	dir := filepath.Join(scratch.DataDir, "pg_wal")
+	must(t, os.Mkdir(dir, 0o700))
+	must(t, os.Chmod(dir, 0o777))
+	ctx, cancel := context.WithCancel(ctxOf(t))
+	cancel()
+	_, err = scratch.RecoverToCommit(ctx, pgrepl.Recovery{Timeline: 1}, 0, 10)
+	if written, _ := os.ReadDir(dir); !errors.Is(err, context.Canceled) || len(written) > 0 {
+		t.Errorf("it wrote %d files, and ended with %v", len(written), err)
 	}
 }
