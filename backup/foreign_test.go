@@ -141,3 +141,31 @@ func TestTwoHistoriesShowWithoutACluster(t *testing.T) {
 		t.Errorf("a join ends with %v, want a refusal", err)
 	}
 }
+
+// Names in the archive need no key. A restore would create a file for each timeline below this one,
+// on the disk of the live database.
+func TestAPlantedTimelineIsRefused(t *testing.T) {
+	t.Parallel()
+	r := newRepository(t, pgtest.Dir(t), "127.71.3.4")
+	r.saveDatabase(t)
+	archives, err := filepath.Glob(r.Database.Path + "/archive/*/*-1")
+	must(t, err)
+	for _, c := range []struct {
+		name      string
+		isRefused bool
+	}{
+		{wal.Timeline(50_000).HistoryFile(), false}, // after 50 restores without a backup
+		{"7FFFFFFF.history", true},
+		{"FFFFFFFF.history", true},
+		{"7FFFFFFF00000000/7FFFFFFF0000000000000009-" + strings.Repeat("0", 40) + ".zst", true},
+	} {
+		file := filepath.Join(archives[0], c.name)
+		must(t, os.MkdirAll(filepath.Dir(file), 0o755))
+		must(t, os.WriteFile(file, nil, 0o644))
+		_, err := r.Find(t.Context(), time.Now().Add(time.Second), nil)
+		if advice := "begin with " + c.name[:8]; (err != nil) != c.isRefused || err != nil && !strings.Contains(err.Error(), advice) {
+			t.Errorf("with %s, Find returns %v", c.name, err)
+		}
+		must(t, os.Remove(file))
+	}
+}

@@ -75,6 +75,9 @@ func (r *Repository) find(ctx context.Context, at time.Time, reg *registry.Clien
 		taken = append(taken, archive[len(archive)-1].Timeline)
 	}
 	p.Highest = slices.Max(append(taken, 0))
+	if err := backups.CheckHighestTimeline(p.Highest, p.Database.Backups); err != nil {
+		return p, err
+	}
 	archive = slices.DeleteFunc(archive, func(s backups.Segment) bool { return slices.Contains(p.Foreign, s.Timeline) })
 	// A restore may have abandoned the timeline of that time since.
 	for _, tl := range backups.LastTimelines(archive) {

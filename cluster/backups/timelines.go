@@ -20,6 +20,24 @@ func HighestTimeline(v cluster.View) wal.Timeline {
 	return highest
 }
 
+// maxTimelineLead is how far the archive may be ahead of its backups: 100 restores.
+const maxTimelineLead = 100 * restoreStep
+
+// CheckHighestTimeline returns an error if the archive's highest timeline is far above that of
+// every backup. Anybody who can write to the repository chooses the names in the archive, but only
+// the key can list a backup. A restore writes a file for each timeline that it skips.
+func CheckHighestTimeline(highest wal.Timeline, all []BaseBackup) error {
+	var saved wal.Timeline
+	for _, b := range all {
+		saved = max(saved, b.Stop.Timeline)
+	}
+	if len(all) == 0 || highest <= saved || highest-saved <= maxTimelineLead {
+		return nil
+	}
+	return fmt.Errorf("the archive names timeline %d, but the backups reach only timeline %d, so somebody may have changed "+
+		"the repository; move the files whose names begin with %08X out of its folder database/archive", highest, saved, uint32(highest))
+}
+
 // IsForeign reports whether somebody else has archived a branch, such as a copy of the cluster's
 // machines. Then the cluster has not reached that timeline, or has begun it at another LSN. own is
 // the history of the active node's timeline, or nil. v must be newer than the list of the archive.
