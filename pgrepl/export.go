@@ -143,8 +143,9 @@ func (e *exporter) gather(ctx context.Context) error {
 	if e.sum.ForkTime, err = e.forkTime(ctx, c); err != nil {
 		return err
 	}
-	var prepared []string
-	if err := c.QueryRow(ctx, "select array(select gid from pg_prepared_xacts order by 1)").Scan(&prepared); err != nil {
+	var prepared []string // the kept database has those from before the fork
+	const preparedSQL = "select array(select gid from pg_prepared_xacts where transaction::text::oid = any($1::oid[]) order by 1)"
+	if err := c.QueryRow(ctx, preparedSQL, e.scan.Prepared).Scan(&prepared); err != nil {
 		return err
 	}
 	if len(prepared) > 0 {

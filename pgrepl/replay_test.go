@@ -242,6 +242,24 @@ func TestPreparedTransactions(t *testing.T) {
 	}
 }
 
+// The kept database has a transaction that was prepared before the fork, so the export needs no
+// copy for it. In strict, clients may wait for that copy.
+func TestExportIgnoresTransactionPreparedBeforeFork(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.169")
+	n.sql(t, "alter system set max_prepared_transactions = 2")
+	n.restartAsPrimary(t)
+	n.sql(t, "create table orders (id int primary key)")
+	must(t, n.Divergence.Keep(ctxOf(t)))
+	n.sql(t, "begin; insert into orders values (1); prepare transaction 'order-1'")
+	fork := n.Monitor.Observe(ctxOf(t)).Position
+	n.sql(t, "insert into orders values (2)")
+	n.Stop(t)
+	if sum := n.export(t, fork, t.TempDir()); !sum.Complete || sum.Physical != "" || sum.Changes != 1 {
+		t.Errorf("got %+v, want a complete export of one change, without a copy", sum)
+	}
+}
+
 // Any role can name a prepared transaction, and pg_waldump prints the line breaks of the name.
 func TestNameOfPreparedTransactionForgesNoRecord(t *testing.T) {
 	t.Parallel()
