@@ -237,6 +237,9 @@ func (p *promoter) waitForStandbys(
 		// A clone and an operator's clients stream too.
 		ready = slices.DeleteFunc(ready, func(name string) bool { return p.view.get().Nodes[name].Kind != cluster.Manager })
 		mode, late := p.view.get().SyncMode(), !time.Now().Before(deadline)
+		if len(p.otherManagers(p.view.get())) == 0 { // a single manager waits for nobody in any mode
+			mode = cluster.Available
+		}
 		if len(ready) < want.K && late && mode == cluster.Strict && !delayed {
 			if err := onDelay(); err != nil {
 				return want, err
