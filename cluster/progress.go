@@ -9,8 +9,8 @@ const (
 	// maxIdle is how long a standby may do nothing. It begins a clone after that time if it lacks
 	// WAL.
 	maxIdle = 30 * time.Second
-	// maxSilence is how long an attempt may show no progress. An export, crash recovery and the
-	// final fsync of a clone show none.
+	// maxSilence is how long an attempt may show no progress. Crash recovery, the decoding for
+	// an export and the final fsync of a copy show none.
 	maxSilence = 10 * time.Minute
 )
 

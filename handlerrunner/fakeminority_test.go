@@ -124,9 +124,15 @@ func (p *fakePG) SkipTimelines(_ context.Context, n int) error {
 	return nil
 }
 
-func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork wal.LSN, _ []wal.Timeline) error {
+func (p *fakePG) Export(ctx context.Context, _ cluster.Epoch, fork wal.LSN, _ []wal.Timeline, progress func(string)) error {
 	if err := p.h.elapse(ctx, 100*time.Millisecond); err != nil {
 		return err
+	}
+	for left := p.slowExport; left > 0; left -= time.Second {
+		if err := p.h.elapse(ctx, time.Second); err != nil {
+			return err
+		}
+		progress(left.String() + " left")
 	}
 	w := p.h.w
 	w.mu.Lock()

@@ -42,6 +42,7 @@ type fakePG struct {
 	slowSlots   time.Duration // how long the logical slots of a promotion take
 	slowRelease time.Duration // how long it takes to advance them
 	slowClone   time.Duration // how much longer than a second a clone takes
+	slowExport  time.Duration // how long an export copies the data directory
 	cloning     bool          // pg_basebackup streams WAL from the primary
 	cloneHangs  bool          // the next clone receives nothing until its source restarts
 

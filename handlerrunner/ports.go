@@ -129,7 +129,7 @@ type Postgres interface {
 	// Export saves every change that the stopped server made after fork: as the active node of
 	// an epoch on the timelines in wrote, or as a minority's primary. It is safe to repeat. If the
 	// error wraps ErrSetAside, a clone now preserves the changes.
-	Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline) error
+	Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline, progress func(string)) error
 }
 
 // UnitState is what the unit manager says about a unit.

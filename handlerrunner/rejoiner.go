@@ -197,7 +197,7 @@ func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, 
 	if len(wrote) == 0 && (!wasMinorityPrimary || at.LSN <= fork) {
 		return nil
 	}
-	if err := r.Postgres.Export(ctx, epoch, fork, wrote); err != nil {
+	if err := r.Postgres.Export(ctx, epoch, fork, wrote, r.onProgress("export")); err != nil {
 		if !errors.Is(err, ErrSetAside) && ctx.Err() == nil && r.blockedIn != v.Leader.Epoch {
 			r.blockedIn = v.Leader.Epoch
 			r.Journal.Write(cluster.EventDivergence, v.Leader.Epoch,

@@ -81,6 +81,14 @@ func (w *world) do(words []string) error {
 	return err
 }
 
+// setDuration returns a command that parses its argument into a field of the host.
+func setDuration(field func(*host) *time.Duration) func(*world, *host, []string) error {
+	return func(_ *world, h *host, args []string) (err error) {
+		*field(h), err = time.ParseDuration(args[0])
+		return err
+	}
+}
+
 // slowCommands are the commands that take time.
 var slowCommands = map[string]func(*world, *host, []string) error{
 	"kill-handler": func(_ *world, h *host, _ []string) error { h.killHandler(); return nil },
@@ -308,46 +316,23 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.units.slow[args[0]], err = time.ParseDuration(args[1])
 		return err
 	},
-	"slow-clone": func(_ *world, h *host, args []string) (err error) {
-		h.pg.slowClone, err = time.ParseDuration(args[0])
-		return err
-	},
-	"commit-at-stop":  func(_ *world, h *host, _ []string) error { h.units.commitsAtStop = true; return nil },
-	"hang-clone":      func(_ *world, h *host, _ []string) error { h.pg.cloneHangs = true; return nil },
-	"promote-by-hand": func(_ *world, h *host, _ []string) error { h.pg.endRecovery(); return nil },
-	"answer-takes": func(_ *world, h *host, args []string) (err error) {
-		h.answerTakes, err = time.ParseDuration(args[0])
-		return err
-	},
-	"files-take": func(_ *world, h *host, args []string) (err error) {
-		h.filesTake, err = time.ParseDuration(args[0])
-		return err
-	},
-	"resend-takes": func(_ *world, h *host, args []string) (err error) {
-		h.pg.resend, err = time.ParseDuration(args[0])
-		return err
-	},
-	"start-takes": func(_ *world, h *host, args []string) (err error) {
-		h.pg.startTakes, err = time.ParseDuration(args[0])
-		return err
-	},
-	"slow-logical-slots": func(_ *world, h *host, args []string) (err error) {
-		h.pg.slowSlots, err = time.ParseDuration(args[0])
-		return err
-	},
-	"slow-release": func(_ *world, h *host, args []string) (err error) {
-		h.pg.slowRelease, err = time.ParseDuration(args[0])
-		return err
-	},
+	"slow-clone":         setDuration(func(h *host) *time.Duration { return &h.pg.slowClone }),
+	"slow-export":        setDuration(func(h *host) *time.Duration { return &h.pg.slowExport }),
+	"commit-at-stop":     func(_ *world, h *host, _ []string) error { h.units.commitsAtStop = true; return nil },
+	"hang-clone":         func(_ *world, h *host, _ []string) error { h.pg.cloneHangs = true; return nil },
+	"promote-by-hand":    func(_ *world, h *host, _ []string) error { h.pg.endRecovery(); return nil },
+	"answer-takes":       setDuration(func(h *host) *time.Duration { return &h.answerTakes }),
+	"files-take":         setDuration(func(h *host) *time.Duration { return &h.filesTake }),
+	"resend-takes":       setDuration(func(h *host) *time.Duration { return &h.pg.resend }),
+	"start-takes":        setDuration(func(h *host) *time.Duration { return &h.pg.startTakes }),
+	"slow-logical-slots": setDuration(func(h *host) *time.Duration { return &h.pg.slowSlots }),
+	"slow-release":       setDuration(func(h *host) *time.Duration { return &h.pg.slowRelease }),
 	"unlogged": func(_ *world, h *host, args []string) (err error) {
 		h.pg.unlogged, err = strconv.Atoi(args[0])
 		h.pg.resetHangs = len(args) > 1 && args[1] == "hangs"
 		return err
 	},
-	"slow-detach": func(_ *world, h *host, args []string) (err error) {
-		h.pg.slowDetach, err = time.ParseDuration(args[0])
-		return err
-	},
+	"slow-detach": setDuration(func(h *host) *time.Duration { return &h.pg.slowDetach }),
 	"flap-unit": func(_ *world, h *host, args []string) error {
 		h.units.up[args[0]], h.units.flaps[args[0]] = false, true
 		return nil
@@ -395,24 +380,15 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.pg.failPromotes, err = strconv.Atoi(args[0])
 		return err
 	},
-	"lag": func(_ *world, h *host, args []string) (err error) {
-		h.lag, err = time.ParseDuration(args[0])
-		return err
-	},
+	"lag": setDuration(func(h *host) *time.Duration { return &h.lag }),
 	"hide-last-write": func(_ *world, h *host, args []string) error { // as while PostgreSQL restarts
 		d, err := time.ParseDuration(args[0])
 		h.noLastWriteUntil = time.Now().Add(d)
 		return err
 	},
-	"slow-last-write": func(_ *world, h *host, args []string) (err error) {
-		h.lastWriteTakes, err = time.ParseDuration(args[0])
-		return err
-	},
-	"checkpoints": func(_ *world, h *host, args []string) (err error) {
-		h.pg.checkpoints, err = time.ParseDuration(args[0])
-		return err
-	},
-	"verdict": func(_ *world, h *host, args []string) error { h.verdict = cluster.Verdict(args[0]); return nil },
+	"slow-last-write": setDuration(func(h *host) *time.Duration { return &h.lastWriteTakes }),
+	"checkpoints":     setDuration(func(h *host) *time.Duration { return &h.pg.checkpoints }),
+	"verdict":         func(_ *world, h *host, args []string) error { h.verdict = cluster.Verdict(args[0]); return nil },
 	// Consul learns late of a failed check that passes again.
 	"report-late": func(w *world, h *host, _ []string) error { w.reg.reportLate(h); return nil },
 	// The agent was frozen, and considers the checks expired until their next update.

@@ -45,7 +45,7 @@ func (g simPG) KeepChanges(ctx context.Context, _ wal.LSN) error {
 }
 
 // Export takes time, and has no effect until it has finished.
-func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline) error {
+func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline, progress func(string)) error {
 	_, err := call(ctx, g, "Export", 20*ms, 800*ms, func(ctx context.Context) (bool, error) {
 		g.p.s.mu.Lock()
 		refused := g.failExports > 0
@@ -57,7 +57,7 @@ func (g simPG) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wr
 			return false, errExport
 		}
 		g.p.s.record(g.p.name, "exports what lies after %s", fork)
-		if err := g.fakePG.Export(ctx, epoch, fork, wrote); err != nil {
+		if err := g.fakePG.Export(ctx, epoch, fork, wrote, progress); err != nil {
 			return false, err
 		}
 		g.p.s.onExported(g.h, fork)

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -16,6 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
@@ -30,6 +32,8 @@ type ExportRequest struct {
 	Wrote []wal.Timeline
 	// Files lists the files last written on this node. The export keeps those since the fork.
 	Files []cluster.File
+	// Progress is called while the data directory is copied. It may be nil.
+	Progress func(string) `json:"-"`
 }
 
 // Export saves every change that this former active node committed after the fork, before Rewind or
@@ -281,12 +285,32 @@ func (e *exporter) copyDirectory(ctx context.Context, to string) error {
 		return fmt.Errorf("%w: %s are needed at %s for a copy of the data directory and %s are free",
 			ErrNoSpace, megabytes(size+headroom), e.Dir, megabytes(free))
 	}
+	if e.Progress != nil {
+		defer reportGrowth(ctx, to, size, e.Progress)()
+	}
 	_, err = command.Runner{}.Run(ctx, command.Op{Label: "copy the data directory", Argv: []string{"/bin/cp", "-a", "--reflink=auto", "--", e.cfg.DataDir, to}})
 	if err != nil {
 		return err
 	}
 	_, err = command.Runner{}.Run(ctx, command.Op{Label: "sync the copy of the data directory", Argv: []string{"/bin/sync", "--file-system", "--", to}})
 	return err
+}
+
+// reportGrowth reports how much of a copy exists, until stop is called. A copy that hangs is silent.
+func reportGrowth(ctx context.Context, dir string, total int64, progress func(string)) (stop func()) {
+	const every = 10 * time.Second
+	ctx, cancel := context.WithCancel(ctx)
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		var reported int64
+		for wait.Sleep(ctx, every) == nil {
+			if size, _ := sizeOf(dir); size > reported {
+				reported = size
+				progress(fmt.Sprintf("copied %s of %s of the data directory", megabytes(size), megabytes(total)))
+			}
+		}
+	})
+	return func() { cancel(); watching.Wait() }
 }
 
 func sizeOf(dir string) (size int64, err error) {

@@ -188,9 +188,9 @@ type postgres struct {
 
 // Export exports the changes, or sets the data directory aside if that fails. Either way it records
 // an event.
-func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline) error {
+func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN, wrote []wal.Timeline, progress func(string)) error {
 	q := pgrepl.ExportRequest{Cluster: p.host.Record.Info.ID, Epoch: epoch, Fork: fork, Wrote: wrote, Files: p.writtenFiles(ctx)}
-	s, err := p.Client.Export(ctx, q)
+	s, err := p.Client.Export(ctx, q, progress)
 	if err != nil && ctx.Err() == nil {
 		var asideErr error
 		if s, asideErr = p.SetAside(ctx, q, err); asideErr != nil {

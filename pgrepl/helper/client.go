@@ -298,8 +298,8 @@ func (c *Client) KeepChanges(ctx context.Context, confirmed wal.LSN) error {
 }
 
 // Export saves what was committed after a fork in this host's folder of exports.
-func (c *Client) Export(ctx context.Context, r pgrepl.ExportRequest) (divergence.Summary, error) {
-	return call[divergence.Summary](ctx, c, "export", r, quiet)
+func (c *Client) Export(ctx context.Context, r pgrepl.ExportRequest, progress func(string)) (divergence.Summary, error) {
+	return call[divergence.Summary](ctx, c, "export", r, progress)
 }
 
 // SetAside records that Export has failed, and why. A clone then keeps the old data directory.

@@ -144,8 +144,8 @@ func (s *Server) verbs() map[string]verb {
 		"last-commit": with(func(ctx context.Context, after wal.LSN, _ func(string)) (any, error) {
 			return pg.Divergence.CommitTimes(ctx, after)
 		}),
-		"export": with(func(ctx context.Context, r pgrepl.ExportRequest, _ func(string)) (any, error) {
-			r.Dir = s.Divergence
+		"export": with(func(ctx context.Context, r pgrepl.ExportRequest, progress func(string)) (any, error) {
+			r.Dir, r.Progress = s.Divergence, progress
 			return pg.Divergence.Export(ctx, r)
 		}),
 		"set-aside": with(func(ctx context.Context, a aside, _ func(string)) (any, error) {
