@@ -62,6 +62,7 @@ func (c Check) RunsOn(k Kind) bool {
 //   - The heartbeat only shows that check-runner runs.
 //
 // A node that fails one of these checks must also lose elections, because it cannot take the lock.
+// packaging/build-consul names these checks too.
 func SessionChecks() []Check { return []Check{CheckPort, CheckAnswer, CheckStorage} }
 
 // ServiceID is the ID of the Consul service that the checks belong to.
