@@ -67,3 +67,13 @@ func TestVerifyFindsALostBackup(t *testing.T) {
 	r.saveDatabase(t) // as the error advises
 	must(t, r.Database.Verify(ctx))
 }
+
+// Moving one file away repairs this damage, so nobody must give up the repository for it.
+func TestVerifyNamesTheRemedyForAnUnreadableBackup(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.58")
+	must(t, os.WriteFile(n.repo.Files.Location+"/snapshots/"+strings.Repeat("ab", 32), make([]byte, 300), 0o644))
+	if err := n.repo.verifyFiles(t.Context(), n.reg); !strings.Contains(errorText(err), "'understudy backup list' warns") {
+		t.Errorf("verify ends with %v", err)
+	}
+}

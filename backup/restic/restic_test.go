@@ -324,3 +324,17 @@ func TestSkippedBackupsAreNoticed(t *testing.T) {
 		t.Error("a failed listing counts as an empty one")
 	}
 }
+
+// restic 0.18 reports this as JSON with a stack trace, and no version names a remedy.
+func TestABackupNamesTheRemedyForAnUnreadableOne(t *testing.T) {
+	root := t.TempDir()
+	must(t, os.WriteFile(root+"/file", nil, 0o644))
+	r := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, r.Init(t.Context()))
+	must(t, os.WriteFile(r.Location+"/snapshots/"+strings.Repeat("ab", 32), make([]byte, 300), 0o644))
+	err := r.Backup(t.Context(), backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, root, []string{"file"}, func(string) {})
+	want := `restic cannot read the earlier backup abababab. See "If restic cannot read a backup" in docs/guides/backups.md`
+	if err == nil || err.Error() != want {
+		t.Errorf("got %v, want %s", err, want)
+	}
+}

@@ -72,8 +72,14 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 		return fmt.Errorf("the backup lacks a file that restic cannot read, so a restore may remove it; "+
 			"if the next backup fails too, repair or delete the file: %s", unreadable)
 	}
+	if id := unreadableBackup.FindStringSubmatch(fmt.Sprint(err)); id != nil {
+		return fmt.Errorf(`restic cannot read the earlier backup %s. See "If restic cannot read a backup" in docs/guides/backups.md`, id[1])
+	}
 	return err
 }
+
+// unreadableBackup matches the failure of restic's search for the backup to compare with.
+var unreadableBackup = regexp.MustCompile(`Error loading snapshot ([0-9a-f]+)`)
 
 // repeatIfReplaced repeats a failed run if a file was replaced during it. Landlock allows only the
 // old file, so restic can resolve no names once a DHCP client has replaced resolv.conf.

@@ -71,7 +71,8 @@ type State struct {
 }
 
 // DamagedFilesRemedy says how to get good backups of files again.
-const DamagedFilesRemedy = "New backups of files reuse damaged data. If 'understudy backup verify' fails again, keep this repository, " +
+const DamagedFilesRemedy = "If 'understudy backup list' warns of a backup, follow that warning first. " +
+	"New backups of files reuse damaged data. If 'understudy backup verify' fails again, keep this repository, " +
 	"and name an empty one on every manager. Restart understudy-backup-runner there, " +
 	"and run 'understudy backup create --take-over' and 'understudy backup verify'"
 
