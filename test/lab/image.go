@@ -98,7 +98,7 @@ func makeImage(ctx context.Context, release Release, dir string) error {
 		}
 	}
 	_, err := run(ctx, "set up", "unshare", "--mount", "--pid", "--fork", "--kill-child", "--root="+dir, "--wd=/root/lab",
-		"/bin/bash", "recipe.sh", Admin)
+		"env", "TMPDIR=/tmp", "/bin/bash", "recipe.sh", Admin) // the image may lack this host's TMPDIR
 	return tail(err)
 }
 
