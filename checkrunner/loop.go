@@ -20,9 +20,9 @@ const (
 	probeSoon      = 150 * time.Millisecond // between measurements while a check does not pass
 	soonFor        = time.Minute            // how long the short intervals are used
 
-	// repostSoon is short because a restarted agent treats every check as failed until it gets a post.
-	// It syncs that to the servers as soon as they have a leader, which would end the session of a
-	// healthy active node.
+	// repostSoon is short because an agent that was down for long treats every check as failed until
+	// it gets a post. It syncs that to the servers as soon as they have a leader, which would end the
+	// session of a healthy active node.
 	repostSoon = 200 * time.Millisecond
 	// repostLater replaces it after soonFor. It must stay well below handler-runner's
 	// trustChecksAfter, or the active node fences itself when its agent returns.
