@@ -103,7 +103,7 @@ func listNodes(c *urfave.Context, m *member, _ []string) error {
 		}
 		if o.cutOff != "" {
 			fmt.Fprintf(w, "\n%s is cut off from the majority, and shows what it last knew: %s.\n", m.host.Record.Node.Name, o.cutOff)
-			if serving := o.serving(); serving != "" {
+			if serving := o.snapshot.ServingMinority(); serving != "" {
 				fmt.Fprintf(w, "AT RISK: writes on %s may be lost if the majority also accepts writes.\n", serving)
 			}
 		} else if _, err := o.active(); err != nil {

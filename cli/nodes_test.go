@@ -14,15 +14,6 @@ import (
 	"github.com/understudy-ha/understudy/registry"
 )
 
-func TestOnlyAManagerServesAMinority(t *testing.T) {
-	for kind, want := range map[cluster.Kind]string{cluster.Manager: "a", cluster.Runner: "", cluster.Witness: ""} {
-		row := rowOf(cluster.View{}, cluster.Node{Name: "a", Kind: kind}, cluster.Report{State: cluster.ActiveMinority}, true)
-		if got := (overview{rows: []nodeRow{row}}).serving(); got != want {
-			t.Errorf("%s: got %q, want %q", kind, got, want)
-		}
-	}
-}
-
 func TestEveryCheckHasAColumn(t *testing.T) {
 	for check := range cluster.Checks() {
 		if !slices.ContainsFunc(columns, func(c column) bool { return slices.Contains(c.checks, check) }) {

@@ -43,16 +43,6 @@ func (o overview) active() (string, error) {
 	return n.Name, nil
 }
 
-// serving returns the name of the node that serves this minority partition, or "".
-func (o overview) serving() string {
-	for _, r := range o.rows {
-		if r.Kind.HasDatabase() && r.State == string(cluster.ActiveMinority) {
-			return r.Name
-		}
-	}
-	return ""
-}
-
 // overview collects what nodes list shows. It fails if this host knows that Consul's state is
 // outdated.
 func (m *member) overview(ctx context.Context) (overview, error) {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"time"
@@ -62,9 +63,9 @@ func showCluster(c *urfave.Context, m *member, _ []string) error {
 	s.Active, none = o.active()
 	if o.cutOff != "" {
 		// The view's reason is that of the majority's last election.
-		s.Active, s.Reason, none = o.serving(), "this host is in a minority partition, which elects its own active node", nil
+		s.Active, none = o.snapshot.ServingMinority(), nil
+		s.Reason = "this host is in a minority partition, and " + cmp.Or(s.Active, "no node") + " serves it"
 		if s.Active == "" {
-			s.Reason = "this host is in a minority partition, and no node serves it"
 			none = fmt.Errorf("%w in the minority partition of %s", errNoActive, m.host.Record.Node.Name)
 		}
 	}

@@ -140,10 +140,9 @@ func (j *judge) cluster() {
 	if strings.HasSuffix(j.CutOff, cluster.ErrRemoved.Error()) {
 		network = "The node leaves by itself if it reaches Consul. Otherwise see \"If a removed host cannot learn of its removal\" in docs/guides/remove.md."
 	}
-	switch {
-	// In a heal, this node can reach the majority's active node before its own verdict changes.
-	case j.CutOff != "" && (j.active == j.Self || j.Node(j.active).Report.Mode == cluster.AtRiskMode):
-		j.add(CutOff, "", Critical, network, "%s serves a minority partition, and its writes are at risk: %s", j.active, j.CutOff).addCauses("serving")
+	switch serving := j.ServingMinority(); {
+	case j.CutOff != "" && serving != "":
+		j.add(CutOff, "", Critical, network, "%s serves a minority partition, and its writes are at risk: %s", serving, j.CutOff).addCauses("serving")
 		j.address()
 	case j.CutOff != "":
 		j.add(CutOff, "", Critical, network, "%s is cut off from the majority: %s", j.Self, j.CutOff).addCauses("not serving")

@@ -385,3 +385,25 @@ func TestReasonNamesNodesThatHoldNoElection(t *testing.T) {
 		}
 	}
 }
+
+func TestWhoServesAMinority(t *testing.T) {
+	serves := cluster.Report{State: cluster.ActiveMinority, Mode: cluster.AtRiskMode}
+	for name, c := range map[string]struct {
+		kind   cluster.Kind
+		report cluster.Report
+		self   string
+		want   string
+	}{
+		"a manager":                  {cluster.Manager, serves, "b", "a"},
+		"a runner":                   {cluster.Runner, serves, "b", ""},
+		"a witness":                  {cluster.Witness, serves, "b", ""},
+		"not promoted yet":           {cluster.Manager, cluster.Report{State: cluster.ActiveMinority}, "a", ""},
+		"a paused primary":           {cluster.Manager, cluster.Report{State: cluster.Paused, Mode: cluster.MajorityMode}, "a", "a"},
+		"the majority's active node": {cluster.Manager, cluster.Report{State: cluster.Active, Mode: cluster.MajorityMode}, "b", ""},
+	} {
+		s := Snapshot{Self: c.self, Nodes: []Node{{Node: cluster.Node{Name: "a", Kind: c.kind}, Online: true, Report: c.report}}}
+		if got := s.ServingMinority(); got != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}

@@ -83,6 +83,18 @@ func (s Snapshot) Serving() string {
 	return ""
 }
 
+// ServingMinority returns the node that accepts writes in the partition of Self, which is cut off,
+// or "". Self counts in any mode, because a paused primary stays open. In a heal, Self can reach
+// the majority's active node before its own verdict changes; that node does not count.
+func (s Snapshot) ServingMinority() string {
+	for _, n := range s.Nodes {
+		if mode := n.Report.Mode; n.Kind.HasDatabase() && (mode == cluster.AtRiskMode || mode != cluster.Closed && n.Name == s.Self) {
+			return n.Name
+		}
+	}
+	return ""
+}
+
 // Standbys returns the names of the standbys that stream.
 func (s Snapshot) Standbys() (names []string) {
 	for _, n := range s.Nodes {
