@@ -106,6 +106,9 @@ type Report struct {
 	// Members lists the nodes that its API accepts. Former versions leave it empty.
 	Members []string `json:"members,omitempty"`
 
+	// Downstream lists the standbys that stream from its PostgreSQL. Former versions leave it empty.
+	Downstream []string `json:"downstream,omitempty"`
+
 	// ObservedAt and Replayed are those of Database. Former versions leave them zero.
 	ObservedAt time.Time `json:"observed_at,omitzero"`
 	Replayed   wal.LSN   `json:"replayed,omitempty"`

@@ -115,6 +115,9 @@ func (h *Handler) Summary() cluster.Report {
 	if db.Running == cluster.Yes && (r.Open || db.Streaming) {
 		r.LagBytes = &db.Lag
 	}
+	for _, s := range db.Standbys {
+		r.Downstream = append(r.Downstream, s.Name)
+	}
 	for _, u := range h.AlwaysUnits {
 		r.Services = append(r.Services, cluster.Unit{Name: u, Running: h.units.wasRunning(u)})
 	}

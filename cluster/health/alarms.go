@@ -174,7 +174,7 @@ func (j *judge) cluster() {
 
 func (j *judge) protection() {
 	settings := j.Node(j.active).Report.Settings
-	switch mode, none := j.View.SyncMode(), len(j.Standbys()) == 0; {
+	switch mode, none := j.View.SyncMode(), j.receivers(j.Node(j.active)) == 0; {
 	case j.lacksStandbys(j.Node(j.active)):
 		j.add(Unprotected, "", Critical, "Bring a standby back, or remove a manager that is gone with 'understudy cluster nodes remove'.",
 			"too few standbys stream for sync_mode=strict, so commits on %s wait", j.active)

@@ -160,3 +160,28 @@ func TestSafetyAndTheAlarmAgreeOnWhetherCommitsWait(t *testing.T) {
 		}
 	}
 }
+
+// A rebuilt server confirms commits before it is consistent. It admits no session until then, so
+// only the active node knows that it streams.
+func TestARejoiningStandbyCanConfirmCommits(t *testing.T) {
+	for name, c := range map[string]struct {
+		state      cluster.State
+		downstream []string
+		waits      bool
+	}{
+		"it replays":               {cluster.Rejoining, []string{"b"}, false},
+		"it is cloned":             {cluster.Rejoining, nil, true},
+		"a standby's server hangs": {cluster.Standby, []string{"b"}, true},
+	} {
+		s := healthy()
+		s.View.Info.Options = cluster.Options{"sync_mode": "strict"}
+		s.Nodes[0].Report.Downstream = c.downstream
+		s.Nodes[1].Report.State, s.Nodes[1].Report.Streaming = c.state, false
+		if got := s.Safety(); strings.Contains(got, "NEW COMMITS WAIT") != c.waits {
+			t.Errorf("%s: the safety is %q", name, got)
+		}
+		if got := Alarms(s); slices.ContainsFunc(got, func(a Alarm) bool { return a.Kind == Unprotected }) != c.waits {
+			t.Errorf("%s: the alarms are %+v", name, got)
+		}
+	}
+}

@@ -105,10 +105,22 @@ func (s Snapshot) Standbys() (names []string) {
 	return names
 }
 
+// receivers returns how many nodes get a primary's commits. Besides the standbys, those are rebuilt
+// servers that are not consistent yet. They admit no session, so only the primary sees them stream.
+func (s Snapshot) receivers(primary Node) int {
+	count := len(s.Standbys())
+	for _, n := range s.Nodes {
+		if n.Kind.HasDatabase() && n.Report.State == cluster.Rejoining && slices.Contains(primary.Report.Downstream, n.Name) {
+			count++
+		}
+	}
+	return count
+}
+
 // lacksStandbys reports whether commits on a node wait until more standbys stream. PostgreSQL's
 // quorum says how many they need. The sync key may have a lower k, but is known without a report.
 func (s Snapshot) lacksStandbys(n Node) bool {
-	return s.View.SyncMode() == cluster.Strict && len(s.Standbys()) < max(n.Report.Quorum.K, s.View.Sync.K)
+	return s.View.SyncMode() == cluster.Strict && s.receivers(n) < max(n.Report.Quorum.K, s.View.Sync.K)
 }
 
 // Copies returns how many nodes hold every acknowledged commit.
