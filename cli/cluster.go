@@ -61,8 +61,8 @@ func startCommand() *urfave.Command {
 				return err
 			}
 			if p, _ := (&restore.Host{Host: h}).Unfinished(); p != nil && !h.Record.Member {
-				return errors.New("a restore on this host is not finished; " +
-					"continue it with 'understudy restore --yes', or give it up with 'understudy restore --cancel'")
+				return fmt.Errorf("a restore on this host is not finished; "+
+					"continue it with '%s', or give it up with 'understudy restore --cancel'", p.Command())
 			}
 			r.DiscardUnlogged = c.Bool("discard-unlogged")
 			ctx, cancel := withTimeout(c)

@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
@@ -114,8 +113,8 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 		return err
 	}
 	switch {
-	case p != nil && p.IsTearingDown():
-		return errors.New("the restore of a snapshot is unfinished on this host; repeat 'understudy snapshot restore'")
+	case p != nil && (p.IsTearingDown() || p.IsSnapshot() && !c.IsSet("at")):
+		return fmt.Errorf("the restore of a snapshot is unfinished on this host; continue it with '%s'", p.Command())
 	// A time such as "2h" means another moment now, so the same words continue only an outage.
 	case p == nil || p.At.IsZero() || c.IsSet("at") && (c.String("at") != p.What || !p.HasStopped()):
 		if p, err = planRestore(c, h); err != nil {

@@ -301,16 +301,15 @@ func (h *Host) Cancel(ctx context.Context) error {
 		return err
 	}
 	defer unlock()
-	const tooLate = "the restore has begun to replace the data, so it cannot be canceled. Finish it with 'understudy restore --yes'; " +
-		"the former state is kept"
-	if h.Registry == nil && h.IsStopped(ctx) {
-		return errors.New(tooLate)
+	const tooLate = "the restore has begun to replace the data, so it cannot be canceled. Finish it with '%s'; the former state is kept"
+	if p, _ := h.Unfinished(); p != nil && h.Registry == nil && h.IsStopped(ctx) {
+		return fmt.Errorf(tooLate, p.Command())
 	}
 	if h.Registry != nil {
 		stopped := false
 		if err := h.update(ctx, 0, func(r *cluster.Restore) (*cluster.Restore, error) {
 			if stopped = stopped || r != nil; r != nil && r.Step != cluster.RestoreStopping {
-				return nil, errors.New(tooLate)
+				return nil, fmt.Errorf(tooLate, "understudy restore --yes")
 			}
 			return nil, nil
 		}); err != nil {

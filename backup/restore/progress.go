@@ -23,7 +23,7 @@ import (
 
 // Progress is an unfinished restore on this host.
 type Progress struct {
-	What     string       `json:"what"` // as the operator wrote it: a time, or a snapshot's path
+	What     string       `json:"what"` // the time as the operator wrote it, or when the snapshot was made
 	At       time.Time    `json:"at"`   // zero for a snapshot
 	Began    time.Time    `json:"began"`
 	Timeline wal.Timeline `json:"timeline"` // on which the restored database continues
@@ -46,6 +46,17 @@ type Progress struct {
 
 // HasStopped reports whether the restore has stopped the application.
 func (p Progress) HasStopped() bool { return slices.Contains(p.Done, stepStop) }
+
+// IsSnapshot reports whether the source is a snapshot, and not the backups.
+func (p Progress) IsSnapshot() bool { return p.At.IsZero() && p.What != "" }
+
+// Command returns the command that continues the restore.
+func (p Progress) Command() string {
+	if p.IsSnapshot() {
+		return "understudy snapshot restore --yes FILE"
+	}
+	return "understudy restore --yes"
+}
 
 // IsTearingDown reports whether the restore of a snapshot has begun to replace this host's cluster.
 func (p Progress) IsTearingDown() bool {

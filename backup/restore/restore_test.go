@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -106,5 +107,20 @@ func TestARevisionGivesNoFileTheSetuidBit(t *testing.T) {
 	p := &past{Host: newHost(t)}
 	if got := p.versionOf(cluster.ConfigSnapshot{Path: "/etc/app"}, forged).Mode; got != 0o755 {
 		t.Errorf("the mode is %s", got)
+	}
+}
+
+func TestCancelNamesTheCommandThatContinues(t *testing.T) {
+	for want, p := range map[string]Progress{
+		"'understudy restore --yes'":               {What: "2h", At: time.Now()},
+		"'understudy snapshot restore --yes FILE'": {What: "2026-12-24T17:00:00Z"},
+	} {
+		j := &job{Host: newHost(t), Progress: p}
+		j.Done = []string{stepStop}
+		must(t, os.MkdirAll(j.Layout.Restore(), 0o700))
+		must(t, j.save())
+		if err := j.Cancel(t.Context()); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %s", err, want)
+		}
 	}
 }
