@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"errors"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -113,5 +114,24 @@ func TestDoctorNamesLinksOutOfTheConfigPaths(t *testing.T) {
 	h.Config.Files = []config.Folder{{Path: root + "/srv/files/"}}
 	if got := checkConfigLinks(h); len(got) != 0 {
 		t.Errorf("with the targets listed: %+v", got)
+	}
+}
+
+func TestDoctorOnACloneNamesOnlyTheAddress(t *testing.T) {
+	root := t.TempDir()
+	for file, text := range map[string]string{
+		config.Paths(root).Config:       "postgres: {bin_dir: /usr/bin, data_dir: /var/lib/db, config_file: /etc/db.conf, unit: db.service}",
+		config.Paths(root).Membership(): `{"member": true, "node": {"name": "alpha", "address": "203.0.113.77", "kind": "manager"}}`,
+	} {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, []byte(text), 0o600)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var out strings.Builder
+	app := App()
+	app.Writer = &out
+	err := app.RunContext(t.Context(), []string{"understudy", "--root", root, "doctor"})
+	if err == nil || err.Error() != "found 1 problem" || !strings.Contains(out.String(), "Is it a clone of alpha?") {
+		t.Errorf("got %v and\n%s", err, &out)
 	}
 }

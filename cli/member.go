@@ -160,11 +160,16 @@ func withVotersHint(err error, v cluster.VerdictReport) error {
 
 // withAddressHint adds a likely cause to an error of Consul, if this host lacks the node's address.
 func withAddressHint(err error, self cluster.Node) error {
+	return errors.Join(err, checkOwnAddress(self))
+}
+
+// checkOwnAddress fails if this host certainly lacks the node's address.
+func checkOwnAddress(self cluster.Node) error {
 	if !node.LacksAddress(self.Address) {
-		return err
+		return nil
 	}
-	return fmt.Errorf("%w\nThis host lacks %s, the address of %s; check 'ip address'. Is it a clone of %[3]s? "+
-		"Then never give it that address; see \"A host is a clone\" in docs/guides/troubleshooting.md", err, self.Address, self.Name)
+	return fmt.Errorf("this host lacks %s, the address of %s; check 'ip address'. Is it a clone of %[2]s? "+
+		"Then never give it that address; see \"A host is a clone\" in docs/guides/troubleshooting.md", self.Address, self.Name)
 }
 
 // checkNoRestore refuses a change of the pause or of maintenance, which a restore overrides.
