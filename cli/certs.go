@@ -143,7 +143,7 @@ func certLine(name string, v *certs.Info, showRenewal bool, now time.Time) []str
 		renewed = v.NotBefore.Add(v.NotAfter.Sub(v.NotBefore) * 2 / 3).Format(time.DateOnly)
 	}
 	if now.Before(v.NotAfter) {
-		left = fmt.Sprintf("%d days", int(v.NotAfter.Sub(now).Hours()/24))
+		left = cluster.Plural(int(v.NotAfter.Sub(now).Hours()/24), "day")
 	}
 	return []string{name, v.NotAfter.Format(time.DateOnly), left, renewed, fmt.Sprintf("%.16s", v.Fingerprint)}
 }
@@ -255,7 +255,7 @@ func (m *member) replaceGossipKey(ctx context.Context, c *urfave.Context) error 
 	if err := m.recordEvent(ctx, cluster.EventCertificate, message, nil); err != nil {
 		return err
 	}
-	fmt.Fprintf(out(c), "%s, on %d members.\n", message, len(view.Nodes))
+	fmt.Fprintf(out(c), "%s, on %s.\n", message, cluster.Plural(len(view.Nodes), "member"))
 	return nil
 }
 

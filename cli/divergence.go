@@ -173,7 +173,8 @@ func printDivergence(w io.Writer, h heldExport) {
 	fmt.Fprintf(w, "divergence    %s, held by %s\n", printable(h.ID), h.HeldBy)
 	node := printable(h.Node)
 	fmt.Fprintf(w, "written by    %s in epoch %d, on timeline %d after %s\n", node, h.Epoch, h.Timeline, h.Fork)
-	fmt.Fprintf(w, "committed     %d transactions that changed data, from %s to %s\n", h.Transactions, formatTime(h.First), formatTime(h.Last))
+	fmt.Fprintf(w, "committed     %s that changed data, from %s to %s\n",
+		cluster.Plural(h.Transactions, "transaction"), formatTime(h.First), formatTime(h.Last))
 	if !h.Complete {
 		fmt.Fprintf(w, "NOT COMPLETE  %s; the whole data directory is in %s on %s\n",
 			cluster.OneLine(strings.Join(h.Missing, "; ")), printable(h.Physical), h.HeldBy)
@@ -317,7 +318,8 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 		return err
 	}
 	if n := len(r.Conflicts); n > 0 && r.Committed {
-		return fmt.Errorf("%d changes conflict and were left out; resolve the conflicts and repeat the command, or change the rows by hand", n)
+		return fmt.Errorf("left out %s; resolve the conflicts and repeat the command, or change the rows by hand",
+			cluster.Plural(n, "conflicting change"))
 	}
 	return nil
 }
@@ -329,7 +331,7 @@ func printReport(w io.Writer, r divergence.Report) {
 			c.N, cluster.OneLine(fmt.Sprintf("%s of %s.%s.%s %s: %s", c.Op, c.Database, c.Schema, c.Table, c.Row(), x.Reason)))
 	}
 	if r.Before > 0 {
-		fmt.Fprintf(w, "%d changes were applied before\n", r.Before)
+		fmt.Fprintf(w, "%s applied before\n", cluster.Plural(r.Before, "change"))
 	}
 	for _, risk := range r.Risks {
 		fmt.Fprintf(w, "warning: %s\n", cluster.OneLine(risk))
@@ -337,21 +339,22 @@ func printReport(w io.Writer, r divergence.Report) {
 	if r.BreaksReferences() {
 		fmt.Fprintf(w, "warning: %v\n", divergence.ErrBrokenReferences)
 	}
+	conflicts := cluster.Plural(len(r.Conflicts), "conflict")
 	if r.Committed {
-		fmt.Fprintf(w, "%d applied, %d conflicts\n", r.Applied, len(r.Conflicts))
+		fmt.Fprintf(w, "%d applied, %s\n", r.Applied, conflicts)
 		if len(r.Conflicts) == 0 { // otherwise the export has rows that are nowhere else
 			fmt.Fprintln(w, "The export raises an alarm until you delete its folder; 'understudy doctor' says where.")
 		}
 		return
 	}
 	if r.Applied == 0 && len(r.Conflicts) > 0 {
-		fmt.Fprintf(w, "0 would be applied, %d conflicts; nothing was changed. Resolve them, "+
-			"or edit the output of 'understudy divergence export --format sql ID'\n", len(r.Conflicts))
+		fmt.Fprintf(w, "0 would be applied, %s; nothing was changed. Resolve them, "+
+			"or edit the output of 'understudy divergence export --format sql ID'\n", conflicts)
 		return
 	}
 	flags := "--yes"
 	if r.BreaksReferences() {
 		flags += " --allow-broken-references"
 	}
-	fmt.Fprintf(w, "%d would be applied, %d conflicts; nothing was changed, add %s to apply them\n", r.Applied, len(r.Conflicts), flags)
+	fmt.Fprintf(w, "%d would be applied, %s; nothing was changed, add %s to apply them\n", r.Applied, conflicts, flags)
 }

@@ -38,3 +38,13 @@ func TestDryRunSuggestsNoFlagsIfNothingFits(t *testing.T) {
 		t.Errorf("divergence apply prints:\n%s", &text)
 	}
 }
+
+func TestApplyCountsOneConflict(t *testing.T) {
+	for _, r := range []divergence.Report{{}, {Applied: 1}, {Applied: 1, Committed: true}} {
+		var text strings.Builder
+		r.Before, r.Conflicts = 1, make([]divergence.Conflict, 1)
+		if printReport(&text, r); strings.Contains(text.String(), "1 conflicts") || strings.Contains(text.String(), "1 changes") {
+			t.Errorf("divergence apply prints:\n%s", &text)
+		}
+	}
+}

@@ -94,6 +94,6 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 	if err := statefile.WriteText(file, []byte(text), 0o644); err != nil {
 		return err
 	}
-	fmt.Fprintf(out(c), "%s lets understudy's daemons start and stop %d units\n", file, len(units))
+	fmt.Fprintf(out(c), "%s lets understudy's daemons start and stop %s\n", file, cluster.Plural(len(units), "unit"))
 	return nil
 }
