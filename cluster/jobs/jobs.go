@@ -138,9 +138,9 @@ func AfterRestore(r Reply) Reply {
 // IsHeld reports whether new attempts must wait. The active node's lease ends at leaseEnd, and the
 // leases of all earlier active nodes have ended by formerLeaseEnd.
 func IsHeld(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
-	// Without synchronous commits, the former active node may have begun attempts that we do not
-	// know.
-	unknownAttempts := v.SyncMode() == cluster.Async && now.Before(formerLeaseEnd.Add(Grace(cluster.Runner)))
+	// The former active node may have begun attempts that this database lacks.
+	mayLackCommits := v.SyncMode() == cluster.Async || v.Elected.Minority != nil
+	unknownAttempts := mayLackCommits && now.Before(formerLeaseEnd.Add(Grace(cluster.Runner)))
 	return !now.Before(leaseEnd) || unknownAttempts || IsInMaintenance(v)
 }
 

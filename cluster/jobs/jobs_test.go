@@ -129,3 +129,13 @@ func TestIsHeld(t *testing.T) {
 		}
 	}
 }
+
+// A minority's database lacks the attempts that the majority has begun. They may still run.
+func TestIsHeldAfterAMinorityHasWon(t *testing.T) {
+	now, v := time.Unix(1000, 0), cluster.View{Elected: cluster.Assignment{Minority: &cluster.KeptMinority{}}}
+	for since, want := range map[time.Duration]bool{Grace(cluster.Runner) - 1: true, Grace(cluster.Runner): false} {
+		if got := IsHeld(v, now, now.Add(time.Second), now.Add(-since)); got != want {
+			t.Errorf("%s after the former lease: got %t", since, got)
+		}
+	}
+}
