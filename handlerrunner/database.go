@@ -312,12 +312,16 @@ func (d *localDatabase) promote(ctx context.Context) (wal.Position, error) {
 	return start, err
 }
 
-// countsAsPrimary returns Observation.Primary for an observation of the server.
+// countsAsPrimary returns Observation.Primary for an observation of the server. One that starts is
+// none. The checks may not say so yet: after a quick boot they still have their last results.
 func (d *localDatabase) countsAsPrimary(db cluster.Database) cluster.Tri {
 	if db.Running == cluster.No || db.Starting {
 		d.mayBePrimary.Store(false)
 	}
-	if d.mayBePrimary.Load() {
+	switch {
+	case db.Starting:
+		return cluster.No
+	case d.mayBePrimary.Load():
 		return cluster.Yes
 	}
 	return db.Primary
