@@ -2,8 +2,11 @@ package registry_test
 
 import (
 	"context"
+	"io"
+	"net"
 	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -81,4 +84,64 @@ func TestRevertedMajorityDoesNotElectALaterServer(t *testing.T) {
 	if keys := localKeys(t, first); slices.Contains(keys, "test/later") {
 		t.Errorf("a reverted server has keys of both histories: %v", keys)
 	}
+}
+
+// Whoever has the gossip key can add false voters, and relay their connections to a real server. A
+// Consul without our edit counts that server for each of them, so one server can elect itself.
+func TestConsulCountsNoRelayedVote(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	relayed := registrytest.Start(t, "127.10.1.178")
+	check(t, relayed.Client().Raft.EnsureAutopilot(ctx))
+	alone := registrytest.Join(t, "127.10.1.179", relayed.Config.Address)
+	check(t, relayed.Client().Raft.WaitVoter(ctx, alone.Config.Name))
+	writeKey(ctx, t, "test/common", relayed, alone)
+	raw := rawClient(t, alone)
+	raft := func(key string) any {
+		self, err := raw.Agent().Self()
+		check(t, err)
+		return self["Stats"]["raft"].(map[string]any)[key]
+	}
+	relayed.Kill()
+	waitFor(t, "the other server is a candidate", func() bool { return raft("state") == "Candidate" })
+	before := raft("term")
+
+	ended := relayRaft(t, relayed.Config.Address, alone.Config.Address)
+	waitFor(t, "the server has asked for votes twice", func() bool { return ended.Load() >= 2 || raft("term") != before })
+	if after := raft("term"); after != before {
+		t.Errorf("the server counted itself twice: its term rose from %v to %v", before, after)
+	}
+}
+
+// relayRaft passes Raft's connections to one server on to another. It counts those that the caller
+// has ended.
+func relayRaft(t *testing.T, from, to string) *atomic.Int32 {
+	const consulRaft = 1
+	listener, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", net.JoinHostPort(from, "8300"))
+	check(t, err)
+	t.Cleanup(func() { listener.Close() })
+	var ended atomic.Int32
+	relay := func(in net.Conn) {
+		defer in.Close()
+		protocol := make([]byte, 1)
+		if _, err := in.Read(protocol); err != nil || protocol[0] != consulRaft {
+			return
+		}
+		out, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(to, "8300"))
+		if err != nil {
+			return
+		}
+		defer out.Close()
+		_, _ = out.Write(protocol)
+		go func() { _, _ = io.Copy(in, out) }()
+		_, _ = io.Copy(out, in)
+		ended.Add(1)
+	}
+	go func() {
+		for in, err := listener.Accept(); err == nil; in, err = listener.Accept() {
+			go relay(in)
+		}
+	}()
+	return &ended
 }
