@@ -229,7 +229,7 @@ func (p *follower) install(have files, active, maintained bool) (string, error) 
 		return "", p.save(state{ConfigSnapshot: s.ConfigSnapshot})
 	}
 	if !s.Pending {
-		s.Replaces = localChange
+		s.Replaces, s.Mergeable = localChange, true // maintenance may begin before it is undone
 	}
 	if !s.Pending || !slices.Equal(s.Due, p.Units()) {
 		s.Pending, s.Due = true, p.Units()

@@ -105,3 +105,37 @@ func TestAnEditJustBeforeAHandOverLosesToOwnChangesButIsKept(t *testing.T) {
 	a.has("secret", "one")
 	a.has(a.reported("(secret)")+"/secret", "two")
 }
+
+// A package was installed without maintenance, until the standby gave up undoing its changes.
+func TestMaintenanceKeepsAChangeThatAStandbyHasNotUndoneYet(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	for range maxReverts + 1 {
+		b.write("secret", "half upgraded", 0o640)
+		b.follow(a)
+	}
+	b.problemIs("keeps changing")
+	a.maintenance, b.maintenance = &cluster.Maintenance{}, &cluster.Maintenance{}
+	b.write("secret", "upgraded", 0o640)
+	b.restart(0) // as the problem advises
+	b.follow(a)
+	b.problemIs("")
+	b.has("secret", "upgraded")
+	b.maintenance = nil
+	b.follow(a)
+	b.has("secret", "one")
+}
+
+// An operator makes room on a full disk by deleting the versions.
+func TestADeletedVersionIsKeptAgain(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	b.follow(a)
+	for range 2 {
+		must(t, os.RemoveAll(b.layout.ConfigVersions()))
+		b.write("secret", "edited", 0o640)
+		b.follow(a)
+		b.has(b.reported("in place of")+"/secret", "edited")
+	}
+}

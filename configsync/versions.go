@@ -21,7 +21,9 @@ func (p *follower) keep(old files) (string, error) {
 	if len(old) == 0 {
 		return "", nil
 	}
-	if old.equal(p.kept) { // an install that fails again and again must not push out the others
+	// An install that fails again and again must not push out the others. But an operator may have
+	// deleted the copy, to make room.
+	if _, err := os.Lstat(p.keptAt); err == nil && old.equal(p.kept) {
 		return p.keptAt, nil
 	}
 	dir := filepath.Join(p.versions, time.Now().UTC().Format(versionName))
