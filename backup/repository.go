@@ -144,7 +144,7 @@ type Contents struct {
 	Files    []backups.FileBackup // oldest first
 
 	// Unreadable has restic's message for each backup that Files lacks. This is no error of List,
-	// because the backups of the database must continue. restic refuses new backups of files.
+	// because new backups must continue.
 	Unreadable []string
 }
 

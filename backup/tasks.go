@@ -215,7 +215,11 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if _, err := Request(ctx, r.reg, backups.WAL); err != nil { // so that the database reaches that time too
 		return "", err
 	}
-	return cluster.Plural(len(files), "file"), cmp.Or(r.expireUnlessHeld(ctx, repo, contents, t), checkPathLengths(files))
+	result := cluster.Plural(len(files), "file")
+	if err := contents.CheckReadable(); err != nil { // restic cannot tell which data that backup needs
+		return result, fmt.Errorf("%w, but none expires, because %w", errSaved, err)
+	}
+	return result, cmp.Or(r.expireUnlessHeld(ctx, repo, contents, t), checkPathLengths(files))
 }
 
 // position returns the end of the local WAL, or zero if the database does not answer.

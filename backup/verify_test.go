@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -75,5 +76,27 @@ func TestVerifyNamesTheRemedyForAnUnreadableBackup(t *testing.T) {
 	must(t, os.WriteFile(n.repo.Files.Location+"/snapshots/"+strings.Repeat("ab", 32), make([]byte, 300), 0o644))
 	if err := n.repo.verifyFiles(t.Context(), n.reg); !strings.Contains(errorText(err), "'understudy backup list' warns") {
 		t.Errorf("verify ends with %v", err)
+	}
+}
+
+// A deletion would fail, because restic cannot tell which data the unreadable backup needs.
+func TestAnUnreadableBackupRaisesAnAlarmAndStopsOnlyTheExpiry(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.117")
+	must(t, os.MkdirAll(filepath.Dir(n.host.Layout.Config), 0o755))
+	must(t, os.WriteFile(n.host.Layout.Config, []byte("files: []\n"), 0o644))
+	n.task.view.Info = &n.host.Record.Info
+	n.repo.saveFiles(t, time.Now().Add(-30*day))
+	n.repo.saveFiles(t, time.Now().Add(-20*day))
+	must(t, os.WriteFile(n.repo.Files.Location+"/snapshots/"+strings.Repeat("ab", 32), make([]byte, 300), 0o644))
+	before := n.repo.mustList(t)
+	before.Database.Backups = []backups.BaseBackup{{Ended: time.Now()}}
+
+	_, err := n.backUpFiles(t.Context(), n.repo, before, n.task)
+	if text := errorText(err); !errors.Is(err, errSaved) || !strings.Contains(text, "abababab") || !strings.Contains(text, "docs/guides/backups.md") {
+		t.Errorf("the backup ends with %v, want the name of the unreadable one and a remedy", err)
+	}
+	if after := n.repo.mustList(t); len(after.Files) != len(before.Files)+1 {
+		t.Errorf("there are %d backups, want %d", len(after.Files), len(before.Files)+1)
 	}
 }

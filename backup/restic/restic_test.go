@@ -325,16 +325,26 @@ func TestSkippedBackupsAreNoticed(t *testing.T) {
 	}
 }
 
-// restic 0.18 reports this as JSON with a stack trace, and no version names a remedy.
-func TestABackupNamesTheRemedyForAnUnreadableOne(t *testing.T) {
-	root := t.TempDir()
-	must(t, os.WriteFile(root+"/file", nil, 0o644))
+// restic reads all backups when it looks for the one to compare with.
+func TestAnUnreadableBackupStopsNoLaterOne(t *testing.T) {
+	root, ctx := t.TempDir(), t.Context()
 	r := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, r.Init(t.Context()))
+	must(t, r.Init(ctx))
 	must(t, os.WriteFile(r.Location+"/snapshots/"+strings.Repeat("ab", 32), make([]byte, 300), 0o644))
-	err := r.Backup(t.Context(), backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, root, []string{"file"}, func(string) {})
-	want := `restic cannot read the earlier backup abababab. See "If restic cannot read a backup" in docs/guides/backups.md`
-	if err == nil || err.Error() != want {
-		t.Errorf("got %v, want %s", err, want)
+	for i, content := range []string{"first content", "other content"} {
+		must(t, os.WriteFile(root+"/file", []byte(content), 0o644))
+		b := backups.FileBackup{Cluster: "c", Node: "a", At: time.Now().Add(time.Duration(i) * time.Second)}
+		must(t, r.Backup(ctx, b, root, []string{"file"}, func(string) {}))
+	}
+	all, err := r.List(ctx)
+	must(t, err)
+	var saved strings.Builder
+	if must(t, r.Dump(ctx, all[1].ID, &saved)); !strings.Contains(saved.String(), "other content") {
+		t.Error("the second backup lacks the change")
+	}
+	// Without a parent, each backup would read all files again.
+	out, err := r.read(ctx, command.Op{Argv: []string{"cat", "snapshot", all[1].ID}})
+	if must(t, err); !strings.Contains(out, all[0].ID) {
+		t.Errorf("the second backup is %s, want the parent %s", out, all[0].ID)
 	}
 }

@@ -53,6 +53,29 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 			argv = append(argv, fmt.Sprintf("--tag=%s=%d:%s", kind, id, name))
 		}
 	}
+	err := r.save(ctx, argv, root, paths, progress)
+	if !unreadableBackup.MatchString(fmt.Sprint(err)) {
+		return err
+	}
+	all, err := r.List(ctx)
+	if err != nil {
+		return err
+	}
+	parent := "--force" // reads all files
+	for _, earlier := range all {
+		if earlier.Node == b.Node && !earlier.At.After(b.At) {
+			parent = "--parent=" + earlier.ID
+		}
+	}
+	return r.save(ctx, append(argv, parent), root, paths, progress)
+}
+
+// unreadableBackup matches the failure of restic's search for the backup to compare with. That
+// search reads all backups, so Backup then names one itself.
+var unreadableBackup = regexp.MustCompile(`Error loading snapshot [0-9a-f]`)
+
+// save runs restic's backup. It fails if that has left out a file.
+func (r *Repository) save(ctx context.Context, argv []string, root string, paths []string, progress func(string)) error {
 	unreadable := ""
 	err := repeatIfReplaced("/etc/resolv.conf", func() error {
 		unreadable = ""
@@ -72,14 +95,8 @@ func (r *Repository) Backup(ctx context.Context, b backups.FileBackup, root stri
 		return fmt.Errorf("the backup lacks a file that restic cannot read, so a restore may remove it; "+
 			"if the next backup fails too, repair or delete the file: %s", unreadable)
 	}
-	if id := unreadableBackup.FindStringSubmatch(fmt.Sprint(err)); id != nil {
-		return fmt.Errorf(`restic cannot read the earlier backup %s. See "If restic cannot read a backup" in docs/guides/backups.md`, id[1])
-	}
 	return err
 }
-
-// unreadableBackup matches the failure of restic's search for the backup to compare with.
-var unreadableBackup = regexp.MustCompile(`Error loading snapshot ([0-9a-f]+)`)
 
 // repeatIfReplaced repeats a failed run if a file was replaced during it. Landlock allows only the
 // old file, so restic can resolve no names once a DHCP client has replaced resolv.conf.
