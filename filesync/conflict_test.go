@@ -1,11 +1,18 @@
 package filesync
 
 import (
+	"maps"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // A host dies with unsent lines of a log. Its successor writes faster than it can hash the file.
@@ -35,4 +42,42 @@ func TestAConflictEndsWhileTheFileIsWritten(t *testing.T) {
 	})
 	a.run()
 	eventually(t, "a has the lines of b", func() bool { return strings.HasSuffix(a.read("app.log"), "b") })
+}
+
+// An operator prefers the conflict copy, and a failover follows before that is sent. The same
+// content then loses again, and its copy needs the name that the operator has freed or reused.
+func TestAContentThatLosesTwiceGetsANewConflictCopy(t *testing.T) {
+	for name, flags := range map[string]uint{"moved": 0, "swapped": unix.RENAME_EXCHANGE} {
+		t.Run(name, func(t *testing.T) {
+			st, nodes := newTestNodes(t, "a", "b")
+			a, b := nodes[0], nodes[1]
+			serveAlone := func(n *testNode, epoch cluster.Epoch, text string) {
+				st.activate(n.name, epoch)
+				n.run()
+				inSync(t, epoch, n)
+				n.write("doc", text)
+				n.sendTo()
+			}
+			serveAlone(a, 1, "preferred")
+			a.stop()
+			serveAlone(b, 2, "second")
+			a.run()
+			has(t, "doc", "second", a)
+			b.sendTo(a)
+			a.stop()
+			copied := b.path(filepath.Base(string(b.engine.Conflicts()[0].Path)))
+			must(t, unix.Renameat2(unix.AT_FDCWD, copied, unix.AT_FDCWD, b.path("doc"), flags))
+			b.sendTo()
+			b.stop()
+			serveAlone(a, 3, "third")
+			b.run()
+			has(t, "doc", "third", b)
+			a.sendTo(b)
+			for _, n := range nodes {
+				if got := n.contents(); !slices.Contains(slices.Collect(maps.Values(got)), "preferred") {
+					t.Errorf("%s has only %v", n.name, got)
+				}
+			}
+		})
+	}
 }

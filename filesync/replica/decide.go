@@ -203,9 +203,15 @@ func (r *Replica) resolveConflict(mine *Entry, o offer) Step {
 	if ancestor := r.missingAncestor(o.Entry); ancestor != "" {
 		dir = parent(ancestor)
 	}
+	// The same content may have lost before, and somebody may have moved or changed that copy since.
 	name := conflictName(dir, o.Entry)
+	for r.Get(name).State == Present && !r.Get(name).SameData(o.Content) {
+		name = conflictName(dir, &Entry{Name: name, Content: o.Content})
+	}
 	old := r.Get(name)
-	if old.State == Present {
+	if old.State == Present && r.isPending(name) {
+		return Step{Action: Later}
+	} else if old.State == Present {
 		return r.keep(o.Name, mine, o.Entry)
 	}
 	step := take(Conflict, old, o)
