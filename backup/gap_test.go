@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"os"
@@ -164,5 +165,39 @@ func TestBackupFollowsWhenAPromotionDiscardsAllOthers(t *testing.T) {
 	n.update(t, func(*backups.State) {})
 	if !n.seen.Load().state.IsDue(backups.Database, nil, time.Now()) {
 		t.Error("no backup is due")
+	}
+}
+
+// pgBackRest fetches a segment without comparing its checksum, and PostgreSQL takes a damaged record
+// for the end of the WAL.
+func TestRestoreRefusesADamagedLastSegment(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.4.85")
+	n.backUpTable(t)
+	n.execute(t, "insert into t values ('before')")
+	noise := make([]byte, 1<<20) // zstd stores it as it is, and notices no change
+	rand.Read(noise)
+	_, err := n.conn.Exec(t.Context(), "select pg_logical_emit_message(false, '', $1::bytea)", noise)
+	must(t, err)
+	n.execute(t, "insert into t values ('after')")
+	at := time.Now()
+	n.archiveAll(t)
+	segments, err := filepath.Glob(n.repo.Database.Path + "/archive/understudy/*/*/*.zst")
+	must(t, err)
+	last := segments[len(segments)-1]
+	data, err := os.ReadFile(last)
+	must(t, err)
+	data[len(data)/2] ^= 1
+	must(t, os.WriteFile(last, data, 0o640))
+
+	rows, err := n.restoreRows(t, at)
+	_, advice, found := strings.Cut(fmt.Sprint(err), "--at ")
+	if !found || !strings.Contains(err.Error(), "damaged") {
+		t.Fatalf("got %q (%v), want a refusal that names an earlier time", rows, err)
+	}
+	at, err = time.Parse(time.RFC3339Nano, advice)
+	must(t, err)
+	if rows, err := n.restoreRows(t, at); rows != "before" {
+		t.Errorf("at the advised time: got %q (%v), want the first row", rows, err)
 	}
 }

@@ -257,11 +257,29 @@ func (p Point) replay(
 	if err == nil && hasGap && (got.End >= gap.End || got.OutOfWAL && !gap.WasIdleUntil(p.At, got.LastCommit)) {
 		err = p.lacksWAL(gap)
 	}
+	if err == nil && got.OutOfWAL {
+		err = p.checkLastSegment(ctx, p.Branch.SegmentAt(got.End, archive[0].Size), dir, got.LastCommit)
+	}
 	if err != nil {
 		scratch.Close()
 		return nil, got, err
 	}
 	return scratch, got, nil
+}
+
+// checkLastSegment is for a recovery that has run out of WAL in segment s. PostgreSQL takes a
+// damaged record for the end of the WAL, so commits from before the point's time may follow.
+func (p Point) checkLastSegment(ctx context.Context, s backups.Segment, dir string, lastCommit time.Time) error {
+	reached := slices.MaxFunc([]time.Time{lastCommit, p.Base.Ended}, time.Time.Compare)
+	if !reached.Before(p.At) {
+		return nil
+	}
+	damaged, err := p.repo.Database.IsDamaged(ctx, p.Database, s, dir)
+	if err != nil || !damaged {
+		return err
+	}
+	return fmt.Errorf("WAL segment %s is damaged in the archive, so commits may be missing. To restore without them, use --at %s",
+		s.Name(), reached.Local().Format(time.RFC3339Nano))
 }
 
 // isCutShort reports whether recovery has stopped at a commit that came before the backup of files,

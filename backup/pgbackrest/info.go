@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
@@ -117,6 +119,22 @@ func (r *Repository) Segments(ctx context.Context, info Info, size wal.LSN) (all
 		}
 	}
 	return all, err
+}
+
+// IsDamaged reports whether an archived segment differs from the checksum in its name. pgBackRest
+// does not compare them when it fetches one. dataDir must hold a restored backup.
+func (r *Repository) IsDamaged(ctx context.Context, info Info, s backups.Segment, dataDir string) (bool, error) {
+	label, file := "check WAL segment "+s.Name(), filepath.Join(dataDir, "pg_wal", "checked")
+	if _, err := r.run(ctx, command.Op{Label: label, Argv: []string{"archive-get", "--pg1-path=" + dataDir, s.Name(), file}}); err != nil {
+		return false, err
+	}
+	out, err := r.User.Run(ctx, command.Op{Label: label, Argv: []string{"sha1sum", "--zero", file}})
+	if err := errors.Join(err, r.User.Do(func() error { return os.Remove(file) })); err != nil {
+		return false, err
+	}
+	sum, _, _ := strings.Cut(out, " ")
+	names, err := r.run(ctx, command.Op{Label: label, Argv: []string{"repo-ls", giveUpSoon, info.archive + "/" + s.Name()[:16]}})
+	return !strings.Contains(names, s.Name()+"-"+sum), err
 }
 
 // Spans returns when the segments of each timeline were archived.
