@@ -297,10 +297,11 @@ func (j *judge) application(n Node) {
 	if checkFails {
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, first.Failure()).addCauses("check " + first.Name)
 	}
-	if output, fails := n.Failure(cluster.CheckServices); fails {
-		if checkFails && strings.HasPrefix(output, cluster.AppCheck{Name: first.Name}.Failure()) {
-			output = first.Failure() // Consul may have the output of an earlier attempt
-		}
+	// If all units run, "services" only repeats a failing check. That is no cause of its own.
+	output, fails := n.Failure(cluster.CheckServices)
+	if fails && !slices.ContainsFunc(checks, func(c cluster.AppCheck) bool {
+		return c.Status == cluster.AppFailing && strings.HasPrefix(output, cluster.AppCheck{Name: c.Name}.Failure())
+	}) {
 		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, output).addCauses("units")
 	}
 	for _, c := range checks {

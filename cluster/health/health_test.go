@@ -407,3 +407,20 @@ func TestWhoServesAMinority(t *testing.T) {
 		}
 	}
 }
+
+// The check "services" repeats a failing application check, a little later. As a second cause it
+// would send the same alert again, and none when a unit then stops.
+func TestAFailingCheckIsOneCause(t *testing.T) {
+	s := healthy()
+	n := &s.Nodes[1]
+	n.Report.Checks = cluster.AppChecks{{Name: "api", Status: cluster.AppFailing}, {Name: "web", Status: cluster.AppFailing}}
+	sent := Alarms(s)[0]
+	for output, isNews := range map[string]bool{
+		"check api fails: timeout": false, "check web fails: timeout": false, "not running: web.service": true,
+	} {
+		n.Failing = map[string]string{string(cluster.CheckServices): output}
+		if got := Alarms(s)[0]; got.IsWorseThan(sent) != isNews {
+			t.Errorf("%s: got %+v after %+v", output, got, sent)
+		}
+	}
+}
