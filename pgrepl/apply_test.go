@@ -400,3 +400,20 @@ func TestApplyWithGeneratedColumns(t *testing.T) {
 		t.Errorf("got %d applied and the conflicts %q, want 1 and %q", r.Applied, conflictsOf(r), conflicts)
 	}
 }
+
+// Both sides can give the same ID to different jobs, even if only a schedule adds them. That
+// must not force the operator to switch off the checks of the application's rows.
+func TestApplyContinuesAfterAJobWhoseIDIsTaken(t *testing.T) {
+	t.Parallel()
+	a, b, fork := newDiverged(t, "127.62.16.8",
+		"create schema understudy_jobs create table river_job (id serial primary key)")
+	const enqueue = "insert into understudy_jobs.river_job default values"
+	a.writeAll(t, []string{enqueue, "insert into keyed values (100)"})
+	b.sql(t, "insert into understudy_jobs.river_job values (1)")
+	dir := t.TempDir()
+	r, err := b.applyWith(t, a.export(t, fork, dir), dir, divergence.Options{Commit: true})
+	must(t, err)
+	if got := b.query(t, "select count(*)::text from keyed where id = 100"); got != "1" || len(r.Conflicts) != 1 {
+		t.Errorf("got %s rows and the conflicts %q; want the row, and the job as a conflict", got, conflictsOf(r))
+	}
+}

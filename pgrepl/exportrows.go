@@ -143,7 +143,7 @@ func (e *exporter) rows(ctx context.Context, c *pgx.Conn, d database) error {
 			if tables[table].kind == "m" || table == divergence.AppliedTable {
 				continue // a materialized view, or our own table
 			}
-			if table[0] == JobsSchema && (table[1] != "river_job" || row.Op != divergence.Insert) {
+			if table[0] == JobsSchema && (table != divergence.JobTable || row.Op != divergence.Insert) {
 				continue // only a new job is the application's write; the rest would attach to other jobs
 			}
 			change := divergence.Change{XID: commit.XID, At: commit.At, Database: d.name, Schema: table[0], Table: table[1],

@@ -122,6 +122,9 @@ const deadlockDetected, lockNotAvailable, unknownDatabase = "40P01", "55P03", "3
 // AppliedTable is the schema and name of the table in which Apply records its changes.
 var AppliedTable = [2]string{"understudy", "applied"}
 
+// JobTable is the schema and name of the table that holds the queue of jobs.
+var JobTable = [2]string{"understudy_jobs", "river_job"}
+
 var errDryRun = errors.New("rolled back")
 
 func applyTo(ctx context.Context, s Summary, db string, changes []Change, connect Connect, o Options, r *Report) error {
@@ -316,7 +319,10 @@ func (a *applier) transaction(ctx context.Context, changes []Change) error {
 // row, so it would bring in a part of the transaction that was left out.
 func (a *applier) leaveOut(c Change, reason string) {
 	a.report.Conflicts = append(a.report.Conflicts, Conflict{c, reason})
-	if c.Op == Insert || byKey(c.Key) != byKey(keyAfter(c.Key, c.New)) {
+	// A schedule is enough to make the IDs of jobs collide. If that were a risk, the operator would
+	// have to turn off the checks of the application's rows.
+	isJob := [2]string{c.Schema, c.Table} == JobTable
+	if !isJob && (c.Op == Insert || byKey(c.Key) != byKey(keyAfter(c.Key, c.New))) {
 		a.report.Risks = add(a.report.Risks, keyLeftOut)
 	}
 	for _, row := range c.rows() {
