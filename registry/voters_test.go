@@ -2,10 +2,12 @@ package registry_test
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net"
 	"os"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -110,6 +112,32 @@ func TestConsulCountsNoRelayedVote(t *testing.T) {
 	ended := relayRaft(t, relayed.Config.Address, alone.Config.Address)
 	waitFor(t, "the server has asked for votes twice", func() bool { return ended.Load() >= 2 || raft("term") != before })
 	if after := raft("term"); after != before {
+		t.Errorf("the server counted itself twice: its term rose from %v to %v", before, after)
+	}
+}
+
+// Whoever has the gossip key can also move a voter to a false address, and another voter to the
+// address that has become free. The server there must not count its own vote for both.
+func TestConsulDoesNotVoteForItselfTwice(t *testing.T) {
+	t.Parallel()
+	s := registrytest.Start(t, "127.10.1.168")
+	self, err := rawClient(t, s).Agent().Self()
+	check(t, err)
+	s.Kill()
+	voters := fmt.Sprintf(`[{"id": %q, "address": "127.10.1.169:8300"},
+		{"id": "11111111-1111-1111-1111-111111111111", "address": "127.10.1.168:8300"}]`, self["Config"]["NodeID"])
+	check(t, os.WriteFile(s.Config.DataDir+"/raft/peers.json", []byte(voters), 0o600))
+	s.StartAlone()
+
+	raw := rawClient(t, s)
+	term := func() any {
+		self, err := raw.Agent().Self()
+		check(t, err)
+		return self["Stats"]["raft"].(map[string]any)["term"]
+	}
+	before := self["Stats"]["raft"].(map[string]any)["term"]
+	waitFor(t, "the server has asked for votes", func() bool { return strings.Contains(s.Log(), "has called itself") || term() != before })
+	if after := term(); after != before {
 		t.Errorf("the server counted itself twice: its term rose from %v to %v", before, after)
 	}
 }
