@@ -8,7 +8,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -89,31 +88,19 @@ func TestRevertedMajorityDoesNotElectALaterServer(t *testing.T) {
 }
 
 // Whoever has the gossip key can add false voters, and relay their connections to a real server. A
-// Consul without our edit counts that server for each of them, so one server can elect itself.
+// Consul without our edit counts that server for each of them, so a minority can elect a leader.
 func TestConsulCountsNoRelayedVote(t *testing.T) {
 	t.Parallel()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
-	defer cancel()
-	relayed := registrytest.Start(t, "127.10.1.178")
-	check(t, relayed.Client().Raft.EnsureAutopilot(ctx))
-	alone := registrytest.Join(t, "127.10.1.179", relayed.Config.Address)
-	check(t, relayed.Client().Raft.WaitVoter(ctx, alone.Config.Name))
-	writeKey(ctx, t, "test/common", relayed, alone)
-	raw := rawClient(t, alone)
-	raft := func(key string) any {
-		self, err := raw.Agent().Self()
-		check(t, err)
-		return self["Stats"]["raft"].(map[string]any)[key]
-	}
-	relayed.Kill()
-	waitFor(t, "the other server is a candidate", func() bool { return raft("state") == "Candidate" })
-	before := raft("term")
+	const candidate, voter, relayed, absent = "127.10.1.178", "127.10.1.179", "127.10.1.166", "127.10.1.167"
+	empty := registrytest.Start(t, voter) // without data, a server votes for any other
+	empty.Kill()
+	check(t, os.RemoveAll(empty.Config.DataDir))
+	empty.Config.Bootstrap, empty.Config.Join = false, []string{absent}
+	empty.WriteConfig()
+	empty.StartAlone()
+	relayRaft(t, relayed, voter)
 
-	ended := relayRaft(t, relayed.Config.Address, alone.Config.Address)
-	waitFor(t, "the server has asked for votes twice", func() bool { return ended.Load() >= 2 || raft("term") != before })
-	if after := raft("term"); after != before {
-		t.Errorf("the server counted itself twice: its term rose from %v to %v", before, after)
-	}
+	wantNoElection(t, registrytest.Start(t, candidate), "the answer comes from the server at "+voter, candidate, voter, relayed, absent)
 }
 
 // Whoever has the gossip key can also move a voter to a false address, and another voter to the
@@ -121,55 +108,56 @@ func TestConsulCountsNoRelayedVote(t *testing.T) {
 func TestConsulDoesNotVoteForItselfTwice(t *testing.T) {
 	t.Parallel()
 	s := registrytest.Start(t, "127.10.1.168")
-	self, err := rawClient(t, s).Agent().Self()
-	check(t, err)
-	s.Kill()
-	voters := fmt.Sprintf(`[{"id": %q, "address": "127.10.1.169:8300"},
-		{"id": "11111111-1111-1111-1111-111111111111", "address": "127.10.1.168:8300"}]`, self["Config"]["NodeID"])
-	check(t, os.WriteFile(s.Config.DataDir+"/raft/peers.json", []byte(voters), 0o600))
-	s.StartAlone()
-
-	raw := rawClient(t, s)
-	term := func() any {
-		self, err := raw.Agent().Self()
-		check(t, err)
-		return self["Stats"]["raft"].(map[string]any)["term"]
-	}
-	before := self["Stats"]["raft"].(map[string]any)["term"]
-	waitFor(t, "the server has asked for votes", func() bool { return strings.Contains(s.Log(), "has called itself") || term() != before })
-	if after := term(); after != before {
-		t.Errorf("the server counted itself twice: its term rose from %v to %v", before, after)
-	}
+	wantNoElection(t, s, "has called itself", "127.10.1.169", s.Config.Address)
 }
 
-// relayRaft passes Raft's connections to one server on to another. It counts those that the caller
-// has ended.
-func relayRaft(t *testing.T, from, to string) *atomic.Int32 {
-	const consulRaft = 1
+// wantNoElection restarts a server with voters at the addresses, of which the first has its ID. The
+// server must log the refusal, and must not get enough pre-votes to raise its term.
+func wantNoElection(t *testing.T, s *registrytest.Server, refusal string, addresses ...string) {
+	t.Helper()
+	raw := rawClient(t, s)
+	self := func() (id, term any) {
+		self, err := raw.Agent().Self()
+		check(t, err)
+		return self["Config"]["NodeID"], self["Stats"]["raft"].(map[string]any)["term"]
+	}
+	id, before := self()
+	s.Kill()
+	var voters []string
+	for i, address := range addresses {
+		voters = append(voters, fmt.Sprintf(`{"id": %q, "address": "%s:8300"}`, id, address))
+		id = fmt.Sprintf("11111111-1111-1111-1111-%012d", i)
+	}
+	check(t, os.WriteFile(s.Config.DataDir+"/raft/peers.json", []byte("["+strings.Join(voters, ",")+"]"), 0o600))
+	s.StartAlone()
+
+	waitFor(t, "the server has asked for votes", func() bool {
+		refused := strings.Contains(s.Log(), refusal)
+		if _, after := self(); after != before {
+			t.Fatalf("a server was counted twice: the term rose from %v to %v", before, after)
+		}
+		return refused
+	})
+}
+
+// relayRaft passes the connections to one server on to another.
+func relayRaft(t *testing.T, from, to string) {
 	listener, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", net.JoinHostPort(from, "8300"))
 	check(t, err)
 	t.Cleanup(func() { listener.Close() })
-	var ended atomic.Int32
 	relay := func(in net.Conn) {
 		defer in.Close()
-		protocol := make([]byte, 1)
-		if _, err := in.Read(protocol); err != nil || protocol[0] != consulRaft {
-			return
-		}
 		out, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(to, "8300"))
 		if err != nil {
 			return
 		}
 		defer out.Close()
-		_, _ = out.Write(protocol)
 		go func() { _, _ = io.Copy(in, out) }()
 		_, _ = io.Copy(out, in)
-		ended.Add(1)
 	}
 	go func() {
 		for in, err := listener.Accept(); err == nil; in, err = listener.Accept() {
 			go relay(in)
 		}
 	}()
-	return &ended
 }
