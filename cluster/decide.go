@@ -51,6 +51,8 @@ func (o Observation) detail() string {
 	switch {
 	case o.Running == No:
 		causes = append(causes, "PostgreSQL is not running")
+	case o.Primary == No && o.State != Promoting && o.Running == Unknown:
+		causes = append(causes, "PostgreSQL is starting")
 	case o.Primary == No && o.State != Promoting:
 		causes = append(causes, "PostgreSQL is a standby")
 	}

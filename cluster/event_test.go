@@ -76,6 +76,7 @@ func TestDetail(t *testing.T) {
 		"another":        {func(o *Observation) { o.View.Elected = Assignment{Node: "b", Epoch: 2} }, "b is elected for epoch 2"},
 		"PostgreSQL":     {func(o *Observation) { o.Running, o.Primary = No, Unknown }, "PostgreSQL is not running"},
 		"no primary":     {func(o *Observation) { o.Primary = No }, "PostgreSQL is a standby"},
+		"a start":        {func(o *Observation) { o.Running, o.Primary = Unknown, No }, "PostgreSQL is starting"},
 		"several things": {func(o *Observation) { o.Lease, o.Running = No, No }, "the lease has ended; PostgreSQL is not running"},
 	} {
 		o := active

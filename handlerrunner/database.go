@@ -312,8 +312,8 @@ func (d *localDatabase) promote(ctx context.Context) (wal.Position, error) {
 	return start, err
 }
 
-// countsAsPrimary returns Observation.Primary for an observation of the server. One that starts is
-// none. The checks may not say so yet: after a quick boot they still have their last results.
+// countsAsPrimary returns Observation.Primary for an observation of the server. A starting server
+// is not a primary. The checks may still pass, because they keep their results over a quick boot.
 func (d *localDatabase) countsAsPrimary(db cluster.Database) cluster.Tri {
 	if db.Running == cluster.No || db.Starting {
 		d.mayBePrimary.Store(false)
