@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev/procs"
@@ -98,7 +99,10 @@ func Open(dir string) (*Cluster, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open dev cluster: %w", err)
 	}
-	c, err := statefile.Read[Cluster](filepath.Join(abs, clusterFile))
+	var c Cluster
+	if err = CheckOwner(abs); err == nil {
+		c, err = statefile.Read[Cluster](filepath.Join(abs, clusterFile))
+	}
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("open dev cluster in %s: %w", abs, ErrNoCluster)
 	}
@@ -106,6 +110,24 @@ func Open(dir string) (*Cluster, error) {
 		return nil, fmt.Errorf("open dev cluster in %s: %w", abs, err)
 	}
 	return &c, nil
+}
+
+// CheckOwner fails if another user than root may have filled a folder. Anybody can create a name in
+// /var/tmp first, and so choose the programs that we run and the folders that we delete.
+func CheckOwner(dir string) error {
+	for _, stat := range []func(string) (fs.FileInfo, error){os.Lstat, os.Stat} {
+		info, err := stat(dir)
+		if err != nil {
+			return err
+		}
+		if uid := info.Sys().(*syscall.Stat_t).Uid; uid != 0 && int(uid) != os.Geteuid() {
+			return fmt.Errorf("%w: %s belongs to another user (%d); act as that user, or use another folder", ErrUsage, dir, uid)
+		}
+		if info.IsDir() && info.Mode()&0o002 != 0 {
+			return fmt.Errorf("%w: every user can write to %s; use another folder", ErrUsage, dir)
+		}
+	}
+	return nil
 }
 
 func (c *Cluster) save() error {

@@ -3,6 +3,7 @@ package dev
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -158,7 +159,7 @@ func plan(opts UpOptions) (*Cluster, error) {
 		return nil, fmt.Errorf("dev up: %w", err)
 	}
 	found.Dir, found.Options, found.Nodes = dir, opts.Options, nodes
-	if err := os.MkdirAll(dir, 0o755); err != nil {
+	if err := cmp.Or(os.MkdirAll(dir, 0o755), CheckOwner(dir)); err != nil {
 		return nil, fmt.Errorf("dev up: %w", err)
 	}
 	return &found, found.save()

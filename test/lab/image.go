@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/packaging"
 )
 
@@ -40,7 +41,7 @@ var recipe string
 // run. It builds the image if this version is not cached, which needs the network. Several
 // processes may call Image at once. The image is not deleted until free is called.
 func Image(ctx context.Context, release Release, log *slog.Logger) (dir string, free func(), err error) {
-	if err := os.MkdirAll(Cache, 0o755); err != nil {
+	if err := errors.Join(os.MkdirAll(Cache, 0o755), dev.CheckOwner(Cache)); err != nil {
 		return "", nil, fmt.Errorf("make image: %w", err)
 	}
 	done, err := lockFile(ctx, filepath.Join(Cache, "lock"))
