@@ -41,3 +41,18 @@ func TestRootOpensNothingBehindThePIDFile(t *testing.T) {
 		syscall.Close(opens)
 	}
 }
+
+// join clones as root, with the certificates in a folder of PostgreSQL's user.
+func TestRootOpensNothingBehindTheCertificates(t *testing.T) {
+	for linked, other := range map[string]string{"ca.crt": "postgres.pem", "postgres.pem": "ca.crt"} {
+		cfg, closed := &Config{ConfigFile: filepath.Join(t.TempDir(), "postgresql.conf")}, filepath.Join(t.TempDir(), "closed")
+		if err := errors.Join(os.Mkdir(cfg.own(""), 0o700), os.WriteFile(closed, nil, 0),
+			os.Symlink(closed, cfg.own(linked)), os.WriteFile(cfg.own(other), nil, 0o600)); err != nil {
+			t.Fatal(err)
+		}
+		cp := &Copier{cfg: cfg, user: &systemUser{}} // this user has no capability
+		if _, err := cp.connectUpstream(t.Context(), Upstream{}, "off"); !errors.Is(err, os.ErrPermission) {
+			t.Errorf("%s: got %v, want a refusal to open it", linked, err)
+		}
+	}
+}

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -194,11 +193,12 @@ func (cp *Copier) ensureCheckpoint(ctx context.Context, from Upstream) error {
 // connectUpstream opens a session on another node as ReplicaRole, with this server's certificate.
 // replication is the connection parameter of that name.
 func (cp *Copier) connectUpstream(ctx context.Context, from Upstream, replication string) (*pgx.Conn, error) {
-	ca, err := os.ReadFile(cp.cfg.own("ca.crt"))
-	if err != nil {
+	ca, err := cp.user.ReadFile(cp.cfg.own("ca.crt"))
+	pair, pairErr := cp.user.ReadFile(cp.cfg.pairFile())
+	if err := cmp.Or(err, pairErr); err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", from, err)
 	}
-	cert, err := tls.LoadX509KeyPair(cp.cfg.pairFile(), cp.cfg.pairFile())
+	cert, err := tls.X509KeyPair(pair, pair)
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", from, err)
 	}
