@@ -9,6 +9,8 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+
+	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // oldestPostgres is the version that a host without PostgreSQL is assumed to lack.
@@ -70,7 +72,7 @@ func databasePorts(root string) map[int]int {
 	ports := map[int]int{}
 	for version, file := range byVersion(filepath.Join(root, "/etc/postgresql"), "main/postgresql.conf") {
 		ports[version] = Defaults().Postgres.Port
-		text, _ := os.ReadFile(file) // start and join run as root, and can read it
+		text, _ := command.ReadRegular(file) // start and join run as root, and can read it
 		for _, setting := range portSetting.FindAllSubmatch(text, -1) {
 			ports[version], _ = strconv.Atoi(string(setting[1]))
 		}

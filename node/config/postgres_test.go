@@ -1,10 +1,13 @@
 package config
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
+	"time"
 )
 
 func TestDetectPostgres(t *testing.T) {
@@ -64,5 +67,21 @@ func write(t *testing.T, file, text string) {
 	}
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// PostgreSQL's user can replace its configuration with a FIFO, or with a link to /dev/zero.
+func TestDetectionReadsOnlyRegularFiles(t *testing.T) {
+	root := t.TempDir()
+	file := filepath.Join(root, DebianPostgres(15).ConfigFile)
+	if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), syscall.Mkfifo(file, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	done := make(chan map[int]int, 1)
+	go func() { done <- databasePorts(root) }()
+	select {
+	case <-done:
+	case <-time.After(10 * time.Second):
+		t.Fatal("the detection waits for a FIFO")
 	}
 }
