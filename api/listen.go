@@ -58,9 +58,18 @@ func (s Server) Serve(ctx context.Context, l net.Listener) error {
 
 		DisableGeneralOptionsHandler: true, // "OPTIONS *" would bypass Handler and its limits
 	}
+	return serveUntilDone(ctx, server, l)
+}
+
+// ServeSocket answers on a Unix socket until ctx ends, and closes l. It has none of Server's limits,
+// because the socket's mode keeps strangers out.
+func ServeSocket(ctx context.Context, l net.Listener, h http.Handler) error {
+	return serveUntilDone(ctx, &http.Server{Handler: h, ReadHeaderTimeout: headerTimeout}, l)
+}
+
+func serveUntilDone(ctx context.Context, server *http.Server, l net.Listener) error {
 	defer server.Close()
-	stop := context.AfterFunc(ctx, func() { server.Close() })
-	defer stop()
+	defer context.AfterFunc(ctx, func() { server.Close() })()
 	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("serve %s: %w", l.Addr(), err)
 	}

@@ -5,11 +5,7 @@ package monitor
 import (
 	"context"
 	"crypto/tls"
-	"errors"
-	"fmt"
 	"net"
-	"net/http"
-	"os"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -25,6 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/services"
 )
 
 // pace is how often the monitor polls, and how long it waits after a change. Most changes come
@@ -133,23 +130,11 @@ func (m *monitor) round() {
 
 // serveSocket serves this host: metrics for handler-runner to pass on, and "alerts test".
 func (m *monitor) serveSocket(ctx context.Context) error {
-	socket := m.host.Layout.MonitorSocket()
-	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {
-		return fmt.Errorf("create the socket: %w", err)
-	}
-	l, err := net.Listen("unix", socket)
-	if err == nil {
-		err = os.Chmod(socket, 0o600)
-	}
+	l, err := services.Listen(m.host.Layout.MonitorSocket())
 	if err != nil {
-		return fmt.Errorf("create the socket: %w", err)
+		return err
 	}
-	server := &http.Server{Handler: api.MonitorHandler(m.metrics.handler(), m.notifier.test), ReadHeaderTimeout: 5 * time.Second}
-	defer context.AfterFunc(ctx, func() { server.Close() })()
-	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
-		return fmt.Errorf("serve %s: %w", socket, err)
-	}
-	return nil
+	return api.ServeSocket(ctx, l, api.MonitorHandler(m.metrics.handler(), m.notifier.test))
 }
 
 // serveDashboard retries while it cannot listen. Alerts must go on meanwhile.

@@ -2,6 +2,7 @@ package services
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -39,8 +40,8 @@ func DelayStop(d time.Duration) {
 	_, _ = daemon.SdNotify(false, fmt.Sprintf("EXTEND_TIMEOUT_USEC=%d", d.Microseconds()))
 }
 
-// Listen returns the socket that systemd created for this daemon. In dev mode all daemons run as
-// one user, and Listen creates the socket.
+// Listen returns the socket that systemd created for this daemon. Without one, it creates a socket
+// that only this user can open, in place of one that a killed process has left.
 func Listen(socket string) (net.Listener, error) {
 	if l, err := ActivatedListener(); l != nil || err != nil {
 		return l, err
@@ -51,8 +52,12 @@ func Listen(socket string) (net.Listener, error) {
 	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {
 		return nil, fmt.Errorf("create the socket: %w", err)
 	}
-	defer syscall.Umask(syscall.Umask(0o177))
-	return net.Listen("unix", socket)
+	// Linux gives the file the mode of the socket, so it is never open to others.
+	private := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
+		closed := c.Control(func(fd uintptr) { err = syscall.Fchmod(int(fd), 0o600) })
+		return errors.Join(closed, err)
+	}}
+	return private.Listen(context.Background(), "unix", socket)
 }
 
 // ActivatedListener returns the socket that systemd has passed to this process, or nil.

@@ -4,14 +4,12 @@ package main
 
 import (
 	"context"
-	"fmt"
-	"net"
-	"os"
 	"syscall"
 
 	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/configsync"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/services"
 )
 
 func main() { daemon.Main("config-helper", run) }
@@ -24,14 +22,10 @@ func run(ctx context.Context, host *node.Host) error {
 	if err := store.ForgetUnlisted(); err != nil {
 		return err
 	}
-	socket := host.Layout.ConfigHelper()
-	if err := os.Remove(socket); err != nil && !os.IsNotExist(err) {
-		return fmt.Errorf("create the socket: %w", err)
-	}
-	syscall.Umask(0o077) // only this user may connect
-	l, err := net.Listen("unix", socket)
+	syscall.Umask(0o077) // as its unit does, which dev mode lacks
+	l, err := services.Listen(host.Layout.ConfigHelper())
 	if err != nil {
-		return fmt.Errorf("create the socket: %w", err)
+		return err
 	}
 	return configsync.Serve(ctx, l, store)
 }

@@ -2,13 +2,8 @@ package main
 
 import (
 	"context"
-	"errors"
 	"net"
-	"net/http"
-	"os"
 	"strconv"
-	"syscall"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -20,6 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/handlerrunner"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/services"
 )
 
 // options describe this host's folders and identity.
@@ -49,22 +45,11 @@ func options(h *node.Host, journal *daemon.Journal) (filesync.Options, error) {
 
 // serve answers handler-runner on a socket until ctx ends.
 func serve(ctx context.Context, socket string, engine *filesync.Engine) error {
-	_ = os.Remove(socket) // left by a killed process
-	// Linux gives the file the mode of the socket, so it is never open to others.
-	private := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
-		closed := c.Control(func(fd uintptr) { err = unix.Fchmod(int(fd), 0o600) })
-		return errors.Join(closed, err)
-	}}
-	l, err := private.Listen(ctx, "unix", socket)
+	l, err := services.Listen(socket)
 	if err != nil {
 		return err
 	}
-	server := &http.Server{Handler: api.FilesHandler(engine), ReadHeaderTimeout: 5 * time.Second}
-	defer context.AfterFunc(ctx, func() { server.Close() })()
-	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
-		return err
-	}
-	return nil
+	return api.ServeSocket(ctx, l, api.FilesHandler(engine))
 }
 
 // mayChown reports whether this process can change the owner of files. Root can, and this daemon's
