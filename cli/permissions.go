@@ -3,7 +3,6 @@ package cli
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 
 	urfave "github.com/urfave/cli/v2"
@@ -88,10 +87,7 @@ func installPermissions(c *urfave.Context, h *node.Host) error {
 	if now, err := os.ReadFile(file); err == nil && string(now) == text {
 		return nil
 	}
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return fmt.Errorf("write polkit rule: %w", err)
-	}
-	if err := statefile.WriteText(file, []byte(text), 0o644); err != nil {
+	if err := statefile.Install(file, []byte(text), 0o644); err != nil {
 		return err
 	}
 	fmt.Fprintf(out(c), "%s lets understudy's daemons start and stop %s\n", file, cluster.Plural(len(units), "unit"))

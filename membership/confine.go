@@ -3,7 +3,6 @@ package membership
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -46,10 +45,7 @@ func PermitFolders(ctx context.Context, h *node.Host) (restart bool, err error) 
 	if string(old) == text {
 		return false, nil
 	}
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return false, fmt.Errorf("let file-sync write to its folders: %w", err)
-	}
-	if err := statefile.WriteText(file, []byte(text), 0o644); err != nil {
+	if err := statefile.Install(file, []byte(text), 0o644); err != nil {
 		return false, err
 	}
 	return sandboxOf(string(old)) != sandboxOf(text), h.Units().Reload(ctx)

@@ -29,10 +29,7 @@ func installPostgresDropIn(h *node.Host) error {
 		return err
 	}
 	file := h.PostgresDropIn()
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return fmt.Errorf("install the drop-in for PostgreSQL's unit: %w", err)
-	}
-	if err := statefile.WriteText(file, text, 0o644); err != nil {
+	if err := statefile.Install(file, text, 0o644); err != nil {
 		return err
 	}
 	return removeDropIns(h.FormerPostgresDropIn()) // it would hide ours

@@ -103,10 +103,7 @@ func PermitConfig(ctx context.Context, h *node.Host) error {
 	if old, err := os.ReadFile(file); string(old) == text || err != nil && len(h.EtcPaths()) == 0 {
 		return nil
 	}
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return fmt.Errorf("let config-helper write its files: %w", err)
-	}
-	if err := statefile.WriteText(file, []byte(text), 0o644); err != nil {
+	if err := statefile.Install(file, []byte(text), 0o644); err != nil {
 		return err
 	}
 	units := h.Units()

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 
 	"golang.org/x/sys/unix"
 )
@@ -29,10 +28,7 @@ func Keep(file string, v any) error {
 	if err := exchange(file, spare, text); err == nil {
 		return nil
 	}
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return fmt.Errorf("write %s: %w", file, err)
-	}
-	if err := WriteText(file, text, 0o600); err != nil {
+	if err := Install(file, text, 0o600); err != nil {
 		return err
 	}
 	_ = WriteText(spare, text, 0o600) // the value is safe; the next Keep tries again

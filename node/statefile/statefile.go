@@ -1,5 +1,5 @@
-// Package statefile stores one JSON value in one file, atomically and durably. A reader sees either
-// the old or the new value, even after a crash.
+// Package statefile replaces a file atomically and durably, with one JSON value or with text. A
+// reader sees either the old or the new content, even after a crash.
 package statefile
 
 import (
@@ -21,10 +21,7 @@ func WriteMode(file string, v any, mode os.FileMode) error {
 	if err != nil {
 		return fmt.Errorf("write %s: %w", file, err)
 	}
-	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
-		return fmt.Errorf("write %s: %w", file, err)
-	}
-	return WriteText(file, append(text, '\n'), mode)
+	return Install(file, append(text, '\n'), mode)
 }
 
 // Read returns the value that Write stored. The error wraps fs.ErrNotExist if the file is missing.
@@ -38,6 +35,14 @@ func Read[T any](file string) (T, error) {
 		return v, fmt.Errorf("read state %s: %w", file, err)
 	}
 	return v, nil
+}
+
+// Install is like WriteText, but creates the folder if needed.
+func Install(file string, text []byte, mode os.FileMode) error {
+	if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
+		return fmt.Errorf("write %s: %w", file, err)
+	}
+	return WriteText(file, text, mode)
 }
 
 // WriteText atomically replaces the file with text. When root writes it, the file gets the owner of
