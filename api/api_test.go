@@ -158,7 +158,7 @@ func TestWhoIsRefused(t *testing.T) {
 		t.Errorf("a refused request had an effect: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.confirmed, s.node.claims)
 	}
 	check(t, calls["report"](runner))
-	check(t, calls["set-active"](runner)) // operators may switch over from a runner
+	check(t, calls["set-active"](runner)) // operators may hand over from a runner
 	check(t, api.NewClient(s.as(t, "n2")).SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", SkipFiles: true}))
 }
 

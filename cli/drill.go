@@ -16,7 +16,7 @@ import (
 
 func drillCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "drill", Usage: "switch over to a standby and back while writing, and report the outage and any loss",
+		Name: "drill", Usage: "hand over to a standby and back while writing, and report the outage and any loss",
 		UsageText: "understudy cluster drill [--to NAME] [--timeout 120s] [--json]\n\n" +
 			"Clients lose their sessions twice, as with set-active. The exit code is 1 if an acknowledged write was lost.\n\n" +
 			"example: understudy cluster drill --to beta",

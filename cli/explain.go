@@ -17,7 +17,7 @@ import (
 
 func explainCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "explain", Usage: "explain a failover or switchover: its cause, the election and the time of each step", ArgsUsage: "[EPOCH]",
+		Name: "explain", Usage: "explain a failover or a hand-over: its cause, the election and the time of each step", ArgsUsage: "[EPOCH]",
 		UsageText: "understudy cluster explain [--json] [EPOCH]\n\n" +
 			"Without EPOCH the command explains the last change of the active node.\n\nexample: understudy cluster explain",
 		Flags:  []urfave.Flag{jsonFlag()},

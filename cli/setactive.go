@@ -15,7 +15,7 @@ import (
 
 func setActiveCommand() *urfave.Command {
 	return &urfave.Command{
-		Name: "set-active", Usage: "switch over to another node", ArgsUsage: "NAME",
+		Name: "set-active", Usage: "hand over to another node", ArgsUsage: "NAME",
 		UsageText: "understudy cluster set-active [--timeout 60s] [--skip-files] [--allow-data-loss] NAME\n\nexample: understudy cluster set-active beta",
 		Flags: []urfave.Flag{timeoutFlag(60 * time.Second), skipFilesFlag(),
 			&urfave.BoolFlag{Name: "allow-data-loss",

@@ -149,7 +149,7 @@ func checkedView(ctx context.Context, reg *registry.Client) (cluster.View, error
 	return view, view.CheckMembers()
 }
 
-// handOver switches over to the best other manager if name is active.
+// handOver hands over to the best other manager if name is active.
 func (r Removal) handOver(ctx context.Context, name string) error {
 	view, err := checkedView(ctx, r.Registry)
 	if err != nil || view.Leader.Node != name || !view.Leader.Held {
