@@ -14,6 +14,9 @@ type Info struct {
 	Fingerprint string    `json:"fingerprint"` // SHA-256, hex
 }
 
+// RenewsAt returns when a node renews this certificate: after two thirds of its lifetime.
+func (i Info) RenewsAt() time.Time { return i.NotBefore.Add(i.NotAfter.Sub(i.NotBefore) * 2 / 3) }
+
 // Trusted describes this node's certificate and the CAs that it trusts, the signing CA first.
 // Signer is the fingerprint of the CA that signed Own.
 type Trusted struct {
@@ -22,15 +25,13 @@ type Trusted struct {
 	CAs    []Info `json:"cas"`
 }
 
-// NeedsRenewal reports whether this node's certificate has used two thirds of its lifetime, or is
-// not valid yet because the signer's clock was far ahead. If the CA is not valid yet either, the
-// local clock is wrong instead.
+// NeedsRenewal reports whether this node's certificate is due, or is not valid yet because the
+// signer's clock was far ahead. If the CA is not valid yet either, the local clock is wrong.
 func (t Trusted) NeedsRenewal(now time.Time) bool {
-	own := t.Own
-	if now.Before(own.NotBefore) {
+	if now.Before(t.Own.NotBefore) {
 		return len(t.CAs) > 0 && now.After(t.CAs[0].NotBefore)
 	}
-	return now.After(own.NotBefore.Add(own.NotAfter.Sub(own.NotBefore) * 2 / 3))
+	return now.After(t.Own.RenewsAt())
 }
 
 // Info describes this node's certificate and the CAs.

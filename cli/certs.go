@@ -140,7 +140,7 @@ func certLine(name string, v *certs.Info, showRenewal bool, now time.Time) []str
 	}
 	renewed, left := "-", "EXPIRED"
 	if showRenewal {
-		renewed = v.NotBefore.Add(v.NotAfter.Sub(v.NotBefore) * 2 / 3).Format(time.DateOnly)
+		renewed = v.RenewsAt().Format(time.DateOnly)
 	}
 	if now.Before(v.NotAfter) {
 		left = cluster.Plural(int(v.NotAfter.Sub(now).Hours()/24), "day")
