@@ -80,12 +80,12 @@ func (m *member) exports(ctx context.Context) (list []heldExport, silent []strin
 		return list, []string{fmt.Sprintf("every other node (%v)", err)}, nil
 	}
 	var mu sync.Mutex
-	var wait sync.WaitGroup
+	var asking sync.WaitGroup
 	for name, n := range view.Nodes {
 		if name == self || !n.Kind.HasDatabase() {
 			continue
 		}
-		wait.Go(func() {
+		asking.Go(func() {
 			try, cancel := context.WithTimeout(ctx, reportTimeout)
 			defer cancel()
 			var theirs []divergence.Summary
@@ -100,7 +100,7 @@ func (m *member) exports(ctx context.Context) (list []heldExport, silent []strin
 			}
 		})
 	}
-	wait.Wait()
+	asking.Wait()
 	slices.SortFunc(list, func(a, b heldExport) int {
 		return cmp.Or(strings.Compare(a.ID, b.ID), strings.Compare(a.HeldBy, b.HeldBy))
 	})
@@ -108,8 +108,8 @@ func (m *member) exports(ctx context.Context) (list []heldExport, silent []strin
 	return list, silent, nil
 }
 
-// find returns one export.
-func (m *member) find(ctx context.Context, id string) (heldExport, error) {
+// findExport looks for an export on all nodes.
+func (m *member) findExport(ctx context.Context, id string) (heldExport, error) {
 	if err := divergence.CheckID(id); err != nil {
 		return heldExport{}, usagef("%w; see 'understudy divergence list'", err)
 	}
@@ -126,8 +126,8 @@ func (m *member) find(ctx context.Context, id string) (heldExport, error) {
 	return heldExport{}, fmt.Errorf("%w: %q; see 'understudy divergence list'", divergence.ErrUnknown, id)
 }
 
-// changes opens the changes of a local or remote export.
-func (m *member) changes(ctx context.Context, h heldExport) (io.ReadCloser, error) {
+// openExport opens the changes of a local or remote export.
+func (m *member) openExport(ctx context.Context, h heldExport) (io.ReadCloser, error) {
 	if h.on.Name == "" {
 		return divergence.Open(m.host.Layout.Divergence(), h.ID)
 	}
@@ -162,7 +162,7 @@ func completeness(s divergence.Summary) string {
 }
 
 func showDivergence(c *urfave.Context, m *member, args []string) error {
-	h, err := m.find(c.Context, args[0])
+	h, err := m.findExport(c.Context, args[0])
 	if err != nil {
 		return err
 	}
@@ -245,11 +245,11 @@ func exportDivergence(c *urfave.Context) error {
 		return err
 	}
 	defer m.close()
-	h, err := m.find(c.Context, args[0])
+	h, err := m.findExport(c.Context, args[0])
 	if err != nil {
 		return err
 	}
-	changes, err := m.changes(c.Context, h)
+	changes, err := m.openExport(c.Context, h)
 	if err != nil {
 		return err
 	}
@@ -259,13 +259,13 @@ func exportDivergence(c *urfave.Context) error {
 		if err != nil {
 			return fmt.Errorf("export divergence: %w", err)
 		}
-		err = write(f, format, h.Summary, changes)
+		err = writeExport(f, format, h.Summary, changes)
 		return errors.Join(err, f.Sync(), f.Close())
 	}
-	return write(c.App.Writer, format, h.Summary, changes)
+	return writeExport(c.App.Writer, format, h.Summary, changes)
 }
 
-func write(w io.Writer, format string, s divergence.Summary, changes io.Reader) error {
+func writeExport(w io.Writer, format string, s divergence.Summary, changes io.Reader) error {
 	if format == "sql" {
 		return divergence.WriteSQL(w, s, changes)
 	}
@@ -276,7 +276,7 @@ func write(w io.Writer, format string, s divergence.Summary, changes io.Reader) 
 func applyDivergence(c *urfave.Context, m *member, args []string) error {
 	ctx, cancel := withTimeout(c)
 	defer cancel()
-	h, err := m.find(ctx, args[0])
+	h, err := m.findExport(ctx, args[0])
 	if err != nil {
 		return err
 	}
@@ -291,7 +291,7 @@ func applyDivergence(c *urfave.Context, m *member, args []string) error {
 	if on.Name != m.host.Record.Node.Name {
 		return fmt.Errorf("%s is the active node; run 'understudy divergence apply %s' there", on.Name, h.ID)
 	}
-	changes, err := m.changes(ctx, h)
+	changes, err := m.openExport(ctx, h)
 	if err != nil {
 		return err
 	}

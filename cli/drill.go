@@ -22,14 +22,11 @@ func drillCommand() *urfave.Command {
 			"example: understudy cluster drill --to beta",
 		Flags: []urfave.Flag{jsonFlag(), timeoutFlag(120 * time.Second),
 			&urfave.StringFlag{Name: "to", Usage: "the `NAME` of the node that takes over during the drill (default: the best standby)"}},
-		Action: onMember(runDrill),
+		Action: onManager(runDrill),
 	}
 }
 
 func runDrill(c *urfave.Context, m *member, _ []string) error {
-	if m.host.Record.Node.Kind != cluster.Manager {
-		return fmt.Errorf("%s is a %s and has no access to the database; run the drill on a manager", m.host.Record.Node.Name, m.host.Record.Node.Kind)
-	}
 	ctx, cancel := withTimeout(c)
 	defer cancel()
 	view, err := m.view(ctx)

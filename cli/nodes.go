@@ -192,9 +192,6 @@ func rowOf(view cluster.View, n cluster.Node, r cluster.Report, online bool) nod
 		row.State, row.Epoch, row.Timeline, row.LagBytes = string(r.State), r.Epoch, r.Position.Timeline, r.LagBytes
 		row.Version, row.Warning, row.Position = r.Version, r.Warning, r.Position
 		row.Address, row.PendingRestart = r.Address, r.Settings.PendingRestart
-		if r.Open && r.State == cluster.Active {
-			row.State = "active"
-		}
 	}
 	return row
 }
@@ -224,7 +221,7 @@ func expireChecks(health map[string]registry.CheckState) map[string]registry.Che
 // sumUp returns OK if all checks pass, and FAIL if one fails or is missing.
 func sumUp(health map[string]registry.CheckState, checks []string) string {
 	for _, name := range checks {
-		if state, ok := health[name]; !ok || !state.OK {
+		if !health[name].OK {
 			return "FAIL"
 		}
 	}
