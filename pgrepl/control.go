@@ -42,14 +42,11 @@ func identifyOn(ctx context.Context, c *pgx.Conn) (wal.Position, error) {
 // History returns the ancestors of a timeline. Timeline 1 has none. The error wraps fs.ErrNotExist
 // if the data directory does not know the timeline. It needs no running server.
 func (d *DataDir) History(ctx context.Context, tl wal.Timeline) (wal.History, error) {
-	if tl <= 1 {
-		return nil, nil
-	}
-	text, err := d.user.ReadFile(filepath.Join(d.cfg.DataDir, "pg_wal", tl.HistoryFile()))
+	text, err := d.historyText(tl)
 	if err != nil {
-		return nil, fmt.Errorf("read history of timeline %d: %w", tl, err)
+		return nil, err
 	}
-	return wal.ParseHistory(string(text))
+	return wal.ParseHistory(text)
 }
 
 // timelineSQL returns the timeline in hexadecimal, or "" on a standby that does not stream.

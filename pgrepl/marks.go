@@ -99,23 +99,24 @@ func (d *DataDir) describeMarks() string {
 }
 
 // MarkComplete marks the data directory as complete. A new cluster calls it for its first node.
-func (d *DataDir) MarkComplete(ctx context.Context) error {
+func (d *DataDir) MarkComplete(ctx context.Context) (err error) {
+	defer wrap(&err, "mark data directory as complete")
 	if d.isHalfRewound() {
-		return fmt.Errorf("mark data directory as complete: %w", ErrRewinding)
+		return ErrRewinding
 	}
 	if err := d.user.remove(rewindMark(d.cfg.DataDir)); err != nil { // that of a dropped database
-		return fmt.Errorf("mark data directory as complete: %w", err)
+		return err
 	}
 	id, err := d.user.systemID(d.cfg.DataDir)
 	if err != nil {
-		return fmt.Errorf("mark data directory as complete: %w", err)
+		return err
 	}
 	text, err := json.Marshal(completeness{id, time.Now().UTC()})
 	if err != nil {
-		return fmt.Errorf("mark data directory as complete: %w", err)
+		return err
 	}
 	if err := d.markCurrent(); err != nil {
-		return fmt.Errorf("mark data directory as complete: %w", err)
+		return err
 	}
 	return d.user.writeFile(completeMark(d.cfg.DataDir), string(text)+"\n", 0o644)
 }
