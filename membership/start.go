@@ -38,7 +38,7 @@ func Start(ctx context.Context, h *node.Host, r Request, show Progress) error {
 		{"prepare PostgreSQL for replication", s.postgres},
 		{consulStep, func(ctx context.Context) error { return startConsul(ctx, h) }},
 		{recordStep, func(ctx context.Context) error { return s.record(ctx, r.Options) }},
-		{"start the daemons", func(ctx context.Context) error { return startDaemons(ctx, h) }},
+		{daemonsStep, func(ctx context.Context) error { return startDaemons(ctx, h) }},
 		{"become active", func(ctx context.Context) error {
 			return waitForState(ctx, h, func(r cluster.Report) bool { return r.Open })
 		}},

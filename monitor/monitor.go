@@ -65,27 +65,30 @@ func Run(ctx context.Context, host *node.Host) error {
 	}
 	m.observer = newObserver(host, reg, peers, func(ctx context.Context) { _ = wait.Sleep(ctx, m.pace().rest) })
 	group, ctx := errgroup.WithContext(ctx)
-	for _, run := range []func(context.Context){m.observer.watchView, m.observer.watchEvents, m.notifier.run, users.keepFresh, m.loop} {
-		group.Go(func() error { run(ctx); return nil })
+	start := func(loop func()) { group.Go(func() error { loop(); return nil }) }
+	for _, run := range []func(context.Context){
+		m.observer.watchView, m.observer.watchEvents, m.notifier.run, users.keepFresh, m.loop, m.serveDashboard,
+	} {
+		start(func() { run(ctx) })
 	}
-	group.Go(func() error { m.vitals.watchBackups(ctx, reg); return nil })
 	snapshot := func() health.Snapshot { s, _, _ := m.observer.snapshot(); return s }
-	group.Go(func() error { m.vitals.watchPorts(ctx, snapshot); return nil })
-	group.Go(func() error { m.vitals.watchPolkit(ctx, tryEvery, host.Units().ResetFailed); return nil })
 	daemons := packaging.DaemonsOf(host.Record.Node.Kind)
-	group.Go(func() error { m.vitals.watchBoot(ctx, tryEvery, daemons, host.Units().Definition); return nil })
-	group.Go(func() error { m.vitals.watchRestarts(ctx, tryEvery, daemons, host.Units().State); return nil })
+	start(func() { m.vitals.watchBackups(ctx, reg) })
+	start(func() { m.vitals.watchPorts(ctx, snapshot) })
+	start(func() { m.vitals.watchPolkit(ctx, tryEvery, host.Units().ResetFailed) })
+	start(func() { m.vitals.watchBoot(ctx, tryEvery, daemons, host.Units().Definition) })
+	start(func() { m.vitals.watchRestarts(ctx, tryEvery, daemons, host.Units().State) })
 	if host.Record.Node.Kind == cluster.Manager {
-		view := func() cluster.View { v, _ := m.observer.recent(); return v }
-		group.Go(func() error { m.vitals.watchServers(ctx, view, reg.Raft.Addresses); return nil })
+		start(func() { m.vitals.watchServers(ctx, m.view, reg.Raft.Addresses) })
 	}
 	if host.Record.Node.Kind.Votes() {
-		group.Go(func() error { m.vitals.watchRaftLog(ctx, reg.Raft.Indexes); return nil })
+		start(func() { m.vitals.watchRaftLog(ctx, reg.Raft.Indexes) })
 	}
 	group.Go(func() error { return m.serveSocket(ctx) })
-	group.Go(func() error { return m.serveDashboard(ctx) })
 	return group.Wait()
 }
+
+func (m *monitor) view() cluster.View { v, _ := m.observer.recent(); return v }
 
 func (m *monitor) pace() pace {
 	if m.board.IsWatched() {
@@ -138,7 +141,7 @@ func (m *monitor) serveSocket(ctx context.Context) error {
 }
 
 // serveDashboard retries while it cannot listen. Alerts must go on meanwhile.
-func (m *monitor) serveDashboard(ctx context.Context) error {
+func (m *monitor) serveDashboard(ctx context.Context) {
 	conf := m.host.Config.Dashboard
 	_ = wait.Retry(ctx, 10*time.Second, func() error { // fails only when ctx ends
 		secure, err := m.dashboardTLS(conf)
@@ -147,15 +150,13 @@ func (m *monitor) serveDashboard(ctx context.Context) error {
 			l, err = net.Listen("tcp", config.ListenOn(m.host.Record.Node.Address, conf.Listen))
 		}
 		if err == nil {
-			view := func() cluster.View { v, _ := m.observer.recent(); return v }
-			err = api.Server{Handler: m.board.Handler(), TLS: secure, Caller: certs.Peer, View: view, Log: m.host.Log}.Serve(ctx, l)
+			err = api.Server{Handler: m.board.Handler(), TLS: secure, Caller: certs.Peer, View: m.view, Log: m.host.Log}.Serve(ctx, l)
 		}
 		if err != nil {
 			m.host.Log.Error("cannot serve the dashboard; retrying", "error", err)
 		}
 		return err
 	})
-	return nil
 }
 
 // dashboardTLS presents the operator's certificate to clients that ask by name, and the node's to

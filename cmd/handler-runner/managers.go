@@ -16,9 +16,6 @@ const (
 // allowManagers sets which managers may replicate, whenever they change. It does so on
 // standbys too: they hold the same data, and a failover then finds the list in place.
 func (a *adapters) allowManagers(ctx context.Context, view func() cluster.View) error {
-	if a.pg == nil { // not a manager
-		return nil
-	}
 	var allowed []string
 	failing := false
 	for {
