@@ -172,21 +172,22 @@ func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
 }
 
 func rotateCerts(c *urfave.Context) error {
+	names, err := parseArgs(c)
+	if err != nil {
+		return err
+	}
 	ctx, cancel := withTimeout(c)
 	defer cancel()
-	if c.Bool("gossip") {
-		if c.Args().Present() || c.Bool("offline") || c.Bool("ca") {
-			return usagef("--gossip applies to all members and cannot be combined with NAME, --offline or --ca")
-		}
-		return rotateGossip(ctx, c)
-	}
-	if c.Bool("ca") && (c.Bool("offline") || c.Args().Present()) {
+	switch gossip, ca, offline, named := c.Bool("gossip"), c.Bool("ca"), c.Bool("offline"), len(names) > 0; {
+	case gossip && (named || offline || ca):
+		return usagef("--gossip applies to all members and cannot be combined with NAME, --offline or --ca")
+	case ca && (named || offline):
 		return usagef("--ca applies to all members and cannot be combined with NAME or --offline")
-	}
-	if c.Bool("offline") {
-		if c.Args().Present() {
-			return usagef("--offline applies to this host and cannot be combined with NAME")
-		}
+	case offline && named:
+		return usagef("--offline applies to this host and cannot be combined with NAME")
+	case gossip:
+		return rotateGossip(ctx, c)
+	case offline:
 		return renewOffline(ctx, c)
 	}
 	m, err := openMember(c)
@@ -201,7 +202,6 @@ func rotateCerts(c *urfave.Context) error {
 	if err != nil {
 		return fmt.Errorf("%w; if certificates have expired, run 'understudy certs rotate --offline' on each manager", err)
 	}
-	names := c.Args().Slice()
 	if len(names) == 0 {
 		names = slices.Sorted(maps.Keys(view.Nodes))
 	}

@@ -9,7 +9,6 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/history"
 	"github.com/understudy-ha/understudy/registry"
@@ -26,9 +25,12 @@ func explainCommand() *urfave.Command {
 }
 
 func explainChange(c *urfave.Context) error {
-	args, err := lateflags.Args(c)
-	if err != nil || len(args) > 1 {
-		return usagef("expected at most one EPOCH and no flag other than --json; see '%s --help'", c.Command.HelpName)
+	args, err := parseArgs(c)
+	if err != nil {
+		return err
+	}
+	if len(args) > 1 {
+		return usagef("give at most one EPOCH; see '%s --help'", c.Command.HelpName)
 	}
 	var epoch cluster.Epoch
 	if len(args) == 1 {

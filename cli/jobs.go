@@ -17,7 +17,6 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/api"
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -92,9 +91,12 @@ func listJobs(c *urfave.Context, m *member, _ []string) error {
 }
 
 func runJob(c *urfave.Context) error {
-	args, err := lateflags.Args(c)
-	if err != nil || len(args) == 0 {
-		return usagef("%w; see '%s --help'", cmp.Or(err, errors.New("name a job")), c.Command.HelpName)
+	args, err := parseArgs(c)
+	if err != nil {
+		return err
+	}
+	if len(args) == 0 {
+		return usagef("name a job; see '%s --help'", c.Command.HelpName)
 	}
 	// With a key, repeating the request adds no second job.
 	request := jobs.Request{Name: args[0], Parameters: map[string]string{}, Key: cmp.Or(c.String("key"), rand.Text())}

@@ -13,7 +13,6 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/api"
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
@@ -85,9 +84,12 @@ func showSettings(c *urfave.Context, m *member, _ []string) error {
 }
 
 func parseSettings(c *urfave.Context) (cluster.Options, error) {
-	args, err := lateflags.Args(c)
-	if err != nil || len(args) == 0 {
-		return nil, usagef("give at least one NAME=VALUE, and only known flags; see '%s --help'", c.Command.HelpName)
+	args, err := parseArgs(c)
+	if err != nil {
+		return nil, err
+	}
+	if len(args) == 0 {
+		return nil, usagef("give at least one NAME=VALUE; see '%s --help'", c.Command.HelpName)
 	}
 	settings := cluster.Options{}
 	for _, arg := range args {

@@ -113,6 +113,9 @@ func newProfile(c *urfave.Context, address string) (*remote.Profile, error) {
 }
 
 func listProfiles(c *urfave.Context) error {
+	if _, err := exactArgs(c); err != nil {
+		return err
+	}
 	all, err := loadProfiles()
 	if err != nil {
 		return err

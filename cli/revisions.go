@@ -9,7 +9,6 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/understudy-ha/understudy/cli/lateflags"
 	"github.com/understudy-ha/understudy/cluster"
 )
 
@@ -55,9 +54,12 @@ func rollbackCommand() *urfave.Command {
 }
 
 func rollback(c *urfave.Context) error {
-	args, err := lateflags.Args(c)
-	if err != nil || len(args) > 1 {
-		return usagef("expected at most one REVISION; see '%s --help'", c.Command.HelpName)
+	args, err := parseArgs(c)
+	if err != nil {
+		return err
+	}
+	if len(args) > 1 {
+		return usagef("give at most one REVISION; see '%s --help'", c.Command.HelpName)
 	}
 	id := "" // the last one
 	if len(args) == 1 {
