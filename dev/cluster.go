@@ -112,15 +112,16 @@ func Open(dir string) (*Cluster, error) {
 	return &c, nil
 }
 
-// CheckOwner fails if another user than root may have filled a folder. Anybody can create a name in
-// /var/tmp first, and so choose the programs that we run and the folders that we delete.
+// CheckOwner fails unless only root or the caller can have filled a folder. Anybody can create a name
+// in /var/tmp first, and so choose the programs that we run and the folders that we delete.
 func CheckOwner(dir string) error {
+	trusted := []string{"0", strconv.Itoa(os.Geteuid()), os.Getenv("SUDO_UID")}
 	for _, stat := range []func(string) (fs.FileInfo, error){os.Lstat, os.Stat} {
 		info, err := stat(dir)
 		if err != nil {
 			return err
 		}
-		if uid := info.Sys().(*syscall.Stat_t).Uid; uid != 0 && int(uid) != os.Geteuid() {
+		if uid := info.Sys().(*syscall.Stat_t).Uid; !slices.Contains(trusted, fmt.Sprint(uid)) {
 			return fmt.Errorf("%w: %s belongs to another user (%d); act as that user, or use another folder", ErrUsage, dir, uid)
 		}
 		if info.IsDir() && info.Mode()&0o002 != 0 {

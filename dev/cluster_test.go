@@ -10,7 +10,8 @@ import (
 // Any user can create the default folder first. Its dev.json names what to run and what to delete.
 func TestAnotherUsersFolderIsRefused(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("needs root")
+		t.Log("not root: cannot give a folder to another user")
+		return
 	}
 	const nobody = 65534
 	for name, plant := range map[string]func(dir string) error{
@@ -39,6 +40,24 @@ func TestAnotherUsersFolderIsRefused(t *testing.T) {
 		err := Down(t.Context(), dir, false)
 		if _, gone := os.Stat(victim); gone != nil || !errors.Is(err, ErrUsage) {
 			t.Errorf("%s: down: %v; the folder that it names: %v", name, err, gone)
+		}
+	}
+}
+
+// "dev cut" needs sudo, also for a cluster that a normal user has started.
+func TestSudoAcceptsItsUsersFolder(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot give a folder to another user")
+		return
+	}
+	dir := tempDir(t)
+	if err := os.Chown(dir, 1234, 1234); err != nil {
+		t.Fatal(err)
+	}
+	for uid, accepts := range map[string]bool{"1234": true, "1235": false, "": false} {
+		t.Setenv("SUDO_UID", uid)
+		if err := CheckOwner(dir); (err == nil) != accepts {
+			t.Errorf("for the user %q: %v", uid, err)
 		}
 	}
 }
