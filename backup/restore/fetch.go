@@ -72,9 +72,8 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 	progress := fmt.Sprintf("%s from backup %s", cluster.Plural(len(files), "file"), id[:8])
 	p.Show.Tick(progress)
 	all := p.listed[cluster.FilePath(id)]
-	// The whole backup may fail for something that is not needed, such as a device.
-	if len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil && p.unpack(ctx, id, nil, files, to) == nil {
-		return nil, nil
+	if len(all) > 0 && len(files) > len(all)/4 && backup.CheckRoom(string(to), all) == nil {
+		_ = p.unpack(ctx, id, nil, files, to) // it may fail for something that is not needed, such as a device
 	}
 	// restic compares every file with every name. So it gets few names at a time, or none.
 	const maxNames = 500
@@ -103,13 +102,18 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 			progress = fmt.Sprintf("searching backup %s for damaged files; %d found so far", id[:8], len(damaged))
 		} else if err != nil {
 			return nil, err
+		} else if len(names) > 1 {
+			for _, f := range to.lacks(batch) {
+				queue = append(queue, []cluster.FilePath{f.Path})
+			}
 		}
 	}
 	return damaged, nil
 }
 
 // unpack restores paths of a backup, or all of it, and stages the files. It takes nothing from a
-// run of restic that fails, because a damaged file can have its full size.
+// run of restic that fails, because a damaged file can have its full size. It leaves out the files
+// that must be unpacked alone.
 func (p *past) unpack(ctx context.Context, id string, paths []cluster.FilePath, files []cluster.FileVersion, to stage) error {
 	dir := to.unpackDir()
 	defer os.RemoveAll(dir)
@@ -123,12 +127,44 @@ func (p *past) unpack(ctx context.Context, id string, paths []cluster.FilePath, 
 	if err := syncDisk(string(to)); err != nil {
 		return err
 	}
+	unpacked := files
+	if paths == nil {
+		unpacked = p.listed[cluster.FilePath(id)]
+	}
+	mixedUp := findMixedUp(dir, unpacked)
 	for _, f := range files {
+		if mixedUp[f.Path] && len(paths) != 1 {
+			continue
+		}
 		if err := to.take(f, filepath.Join(dir, string(f.Path))); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// findMixedUp returns the unpacked files that restic has taken for hard links of other files. It
+// compares only their inodes, and a new file can get the inode of one that is removed during a
+// backup. restic then links different files, or leaves one out, and reports no error.
+func findMixedUp(dir string, unpacked []cluster.FileVersion) map[cluster.FilePath]bool {
+	mixedUp, linked := map[cluster.FilePath]bool{}, map[uint64][]cluster.FileVersion{}
+	for _, f := range unpacked {
+		var stat syscall.Stat_t
+		if syscall.Lstat(filepath.Join(dir, string(f.Path)), &stat) != nil {
+			mixedUp[f.Path] = true
+		} else if f.Mode.IsRegular() && stat.Nlink > 1 {
+			linked[stat.Ino] = append(linked[stat.Ino], f)
+		}
+	}
+	for _, names := range linked {
+		differs := func(f cluster.FileVersion) bool { return f.Size != names[0].Size || !f.Written.Equal(names[0].Written) }
+		if slices.ContainsFunc(names, differs) {
+			for _, f := range names {
+				mixedUp[f.Path] = true
+			}
+		}
+	}
+	return mixedUp
 }
 
 // openLive opens a regular file below a host's root, without following links. It returns f with the
