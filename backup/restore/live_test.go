@@ -147,3 +147,12 @@ func TestRestoreTakesALiveFileWithSpecialBits(t *testing.T) {
 	own, _ := r.list(t)
 	must(t, (&past{Host: r.Host}).fetch(t.Context(), []cluster.FileVersion{own}, stage(t.TempDir())))
 }
+
+// The application renames a file that the snapshot has listed, and not copied yet.
+func TestSnapshotWarnsOfAFileThatItMisses(t *testing.T) {
+	r := newRivals(t)
+	r.snapshot(t, func() { must(t, os.Rename(r.own, r.own+".read")) })
+	if said := r.Show.(*onFirstFile).text; !strings.Contains(said, `lacks 1 file, such as "/data/own"`) {
+		t.Errorf("the snapshot says %q", said)
+	}
+}

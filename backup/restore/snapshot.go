@@ -73,7 +73,8 @@ func (w *snapshotWriter) add(name string, write func(io.Writer) error) error {
 }
 
 // CreateSnapshot writes the database and then the files, so that it has the files of all rows
-// unless the application deletes them meanwhile. The file appears only when it is complete.
+// unless the application deletes or renames them meanwhile. The file appears only when it is
+// complete.
 func (h *Host) CreateSnapshot(ctx context.Context, file string) (Manifest, error) {
 	epoch, err := h.activeEpoch(ctx)
 	if err != nil {
@@ -199,12 +200,14 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 	if err != nil {
 		return err
 	}
+	var vanished []cluster.FilePath
 	for i, f := range files {
 		h.Show.Tick(fmt.Sprintf("%d of %d", i+1, len(files)))
 		if f.Mode.IsRegular() {
 			var data *os.File
 			data, f, err = openLive(h.Layout.Root, f)
 			if tree.IsMissing(err) {
+				vanished = append(vanished, f.Path)
 				continue
 			} else if err != nil {
 				return err
@@ -217,6 +220,10 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 			}
 		}
 		w.Files = append(w.Files, f)
+	}
+	if len(vanished) > 0 {
+		h.Show.Note(fmt.Sprintf("warning: the snapshot lacks %s, such as %q, that a program has removed or renamed meanwhile; "+
+			"stop the application, and create another one", cluster.Plural(len(vanished), "file"), vanished[0]))
 	}
 	h.WarnOfUnsaved(w.Files)
 	return nil
