@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"errors"
 	"maps"
 	"os"
 	"testing"
@@ -54,5 +55,30 @@ func TestRestoreAfterAnOutage(t *testing.T) {
 				t.Errorf("%s chooses the sizes %v, want %v", command, got, want)
 			}
 		}
+	}
+}
+
+// The active node reads a change late, as it does with a large file. Its version must not look
+// current until then. But a file that came with its directory is younger than its own ctime.
+func TestRestoreAfterALateScan(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("d/file", "old")
+	a.write("swapped/file", "old")
+	a.sendTo(b)
+	a.stop()
+	a.write("d/file", "newer")
+	a.write("next/file", "newer")
+	time.Sleep(1100 * time.Millisecond) // versions are dated to the second
+	at := time.Now()
+	time.Sleep(2 * clockTick)
+	must(t, errors.Join(os.RemoveAll(a.path("swapped")), os.Rename(a.path("next"), a.path("swapped"))))
+	a.run()
+	inSync(t, 1, a, b)
+	a.sendTo(b)
+
+	kept, err := b.engine.Versions("/data")
+	must(t, err)
+	if got := cluster.VersionsToRestore(kept, "/data", at); len(got) != 1 || got[0].Path != "/data/swapped/file" {
+		t.Errorf("a restore takes the versions %v, want only that of swapped/file", got)
 	}
 }

@@ -46,6 +46,7 @@ type finding struct {
 	content replica.Content
 	unknown replica.UnknownNames // of the content's owner
 	info    tree.Info
+	arrived int64 // see arrivedBy
 
 	overSuccessor bool // old came from another node after this node's term, or in a minority
 	overdue       bool // see isOverdue
@@ -314,8 +315,27 @@ func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 			return nil
 		}
 	}
+	if f.stamp != 0 && f.old.State == replica.Present && !f.old.SameData(f.content) {
+		f.arrived = s.arrivedBy(f.name, info.Changed)
+	}
 	s.batch, s.bytes = append(s.batch, f), s.bytes+info.Size
 	return nil
+}
+
+// arrivedBy returns a time by which a file had its name, in Unix nanoseconds, or zero if that is
+// unknown. The scan may be minutes later. The file's ctime would be too early if a directory above
+// it was renamed, which changes the ctimes of that directory and of its parent.
+func (s *scan) arrivedBy(name string, changed time.Time) int64 {
+	by, below := changed.UnixNano(), int64(0)
+	for name != "." {
+		name = path.Dir(name)
+		dir, err := s.root.Stat(name)
+		if err != nil {
+			return 0
+		}
+		by, below = max(by, min(below, dir.Changed.UnixNano())), dir.Changed.UnixNano()
+	}
+	return by
 }
 
 // clampedUnixNano is UnixNano without its overflow before the year 1678 and after 2262.
@@ -400,6 +420,9 @@ func (f finding) entry(r *replica.Replica, by replica.Author) *replica.Entry {
 	e.Stamp, e.Inode, e.Linked, e.Unknown = f.stamp, f.info.ID.Inode, f.info.HardLinked, f.unknown
 	if by != replica.Stranger && !e.Version.Equal(f.old.Version) {
 		e.Written = f.info.Changed.UnixNano()
+	}
+	if by == replica.Application {
+		e.Since = f.arrived
 	}
 	return e
 }

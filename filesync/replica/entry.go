@@ -68,7 +68,7 @@ type Entry struct {
 	Content
 	// Version is empty for a change that was made on a standby. Every version replaces that.
 	Version protocol.Vector
-	// Since is when the node that has the entry recorded this state and content, in Unix
+	// Since is when the node that has the entry got this state and content, at the latest, in Unix
 	// nanoseconds. It only dates kept versions. Zero means unknown, as from an older node.
 	Since int64
 

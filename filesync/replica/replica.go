@@ -221,13 +221,16 @@ const (
 )
 
 // Dated returns copies of the entries with Since set. A change of only the version or of the local
-// fields keeps the former time.
+// fields keeps the former time. New content keeps the time that a scan has given it.
 func (r *Replica) Dated(entries []*Entry, now time.Time) []*Entry {
 	dated := make([]*Entry, len(entries))
 	for i, entry := range entries {
 		e, old := *entry, r.Get(entry.Name)
 		if e.Since = old.Since; e.State != old.State || !e.Equal(old.Content) {
 			e.Since = now.UnixNano()
+			if e.State == Present && entry.Since != 0 {
+				e.Since = min(e.Since, entry.Since)
+			}
 		}
 		dated[i] = &e
 	}
