@@ -243,10 +243,8 @@ func (p *past) files(ctx context.Context) (files []cluster.FileVersion, err erro
 	}
 	if versions.Reach {
 		p.unkept = versions.Unkept(before, after)
-	} else {
-		before = p.withVanished(ctx, before)
 	}
-	files, p.inDoubt = backups.FilesAt(p.point.At, before, after, versions)
+	files, p.inDoubt = backups.FilesAt(p.point.At, p.withVanished(ctx, before, versions), after, versions)
 	if p.Registry != nil && (p.point.Before.Unmerged || p.point.After.Unmerged) {
 		present, err := p.walk()
 		if err != nil {
@@ -321,8 +319,9 @@ func (p *past) spareUntil() time.Time {
 	return time.Time{}
 }
 
-// withVanished adds the files that the backup before may have missed.
-func (p *past) withVanished(ctx context.Context, before backups.Listing) backups.Listing {
+// withVanished adds the files that the backup before may have missed. The versions may lack
+// them even if they reach back, because no standby was online, or none answers.
+func (p *past) withVanished(ctx context.Context, before backups.Listing, versions backups.Versions) backups.Listing {
 	previous, _ := backups.Around(p.point.Files, before.At.Add(-time.Nanosecond))
 	if previous.Cluster != p.point.Before.Cluster || !before.HasChangedMeanwhile() {
 		return before
@@ -332,7 +331,7 @@ func (p *past) withVanished(ctx context.Context, before backups.Listing) backups
 		p.Show.Note(fmt.Sprintf("warning: files that were removed during the backup may be missing, because the previous one cannot be read: %v", err))
 		return before
 	}
-	return backups.WithVanished(before, earlier, p.folders())
+	return backups.WithVanished(before, versions.WithoutKept(earlier), p.folders())
 }
 
 // listedInDoubt returns the names in doubt that a restore in place would touch, after those that it

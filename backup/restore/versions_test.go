@@ -180,3 +180,33 @@ func TestRestoreWarnsOfLostVersions(t *testing.T) {
 		t.Errorf("the restore says only %q", j.Show.(*notes).text)
 	}
 }
+
+// The application removes a file during a backup, and no standby has its version. Another file was
+// removed before that backup, as a version shows.
+func TestConsistentPointHasAFileThatNoStandbyKept(t *testing.T) {
+	t.Parallel()
+	j, store := newBusyFile(t, "127.71.14.144")
+	ctx, folder, at := t.Context(), j.Layout.Root+"/data", time.Now().Add(-time.Minute).Truncate(time.Second)
+	opened, err := j.open(ctx)
+	must(t, err)
+	repo := opened.(*past).repo.Files
+	save := func(at time.Time) {
+		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c1", Node: "a", At: at}, j.Layout.Root, []string{"data"}, func(string) {}))
+	}
+	writeFiles(t, j.Host, "text", "data/during", "data/earlier")
+	save(at.Add(-time.Minute))
+	root, err := tree.Open(folder)
+	must(t, err)
+	defer root.Close()
+	_, err = store.Keep(root, "earlier", versions.Replaced, at.Add(-time.Minute/2))
+	must(t, errors.Join(err, root.Remove("earlier"), root.Remove("during")))
+	save(at)
+
+	all, err := repo.List(ctx)
+	must(t, err)
+	point := backup.Point{Contents: backup.Contents{Files: all}, At: at, Before: all[2], After: all[2]}
+	from := restoreFiles(t, j.Host, repo, point, map[string]string{"data/during": "text", "data/earlier": ""})
+	if !slices.Contains(from.inDoubt, "/data/during") {
+		t.Errorf("in doubt: %q", from.inDoubt)
+	}
+}

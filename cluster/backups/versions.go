@@ -33,10 +33,7 @@ const syncTime = time.Second
 // Unkept returns the files that were replaced or removed between two listings, but have no version.
 // They show that a standby has lost versions, or never kept them.
 func (v Versions) Unkept(before, after Listing) (files []cluster.FileVersion) {
-	later, kept := byPath(after.Files), map[cluster.FilePath]bool{}
-	for _, f := range v.Kept {
-		kept[f.Path] = kept[f.Path] || !f.Local && f.Replaced.After(before.At)
-	}
+	later, kept := byPath(after.Files), v.keptSince(before.At)
 	for _, f := range before.Files {
 		now, exists := later[f.Path]
 		wasSynced := f.Mode.IsRegular() && isInFolder(f.Path, v.Folders) && before.At.Sub(f.Written) >= syncTime
@@ -45,4 +42,20 @@ func (v Versions) Unkept(before, after Listing) (files []cluster.FileVersion) {
 		}
 	}
 	return files
+}
+
+// WithoutKept returns a listing without the files of which the versions tell when they were replaced
+// or removed.
+func (v Versions) WithoutKept(l Listing) Listing {
+	kept := v.keptSince(l.At)
+	l.Files = slices.DeleteFunc(slices.Clone(l.Files), func(f cluster.FileVersion) bool { return v.Reach && kept[f.Path] })
+	return l
+}
+
+func (v Versions) keptSince(at time.Time) map[cluster.FilePath]bool {
+	kept := map[cluster.FilePath]bool{}
+	for _, f := range v.Kept {
+		kept[f.Path] = kept[f.Path] || !f.Local && f.Replaced.After(at)
+	}
+	return kept
 }
