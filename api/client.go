@@ -68,8 +68,10 @@ func dialerFor(own, host string) *net.Dialer {
 	return &d
 }
 
-// maxAnswer has room for the versions of some 300,000 files.
 const maxAnswer = 128 << 20
+
+// maxVersionsAnswer has room for some two million versions of files. Only managers are asked.
+const maxVersionsAnswer = 1 << 30
 
 // maxAttemptAnswer has room for 1 MiB of output in base64, and for a job's progress. JSON can make
 // the names of its files six times as long.
@@ -84,6 +86,8 @@ func answerLimit(path string) int {
 		return maxBody
 	case "/api/v1/jobs/attempt":
 		return maxAttemptAnswer
+	case "/api/v1/files/versions":
+		return maxVersionsAnswer
 	}
 	return maxAnswer
 }

@@ -99,3 +99,20 @@ func TestAWaitFailsIfTheNodeIsNoLongerActive(t *testing.T) {
 		t.Errorf("got the status %d, want 503", w.Code)
 	}
 }
+
+// A mass removal, or a busy week, leaves more versions than the usual limit has room for.
+func TestAManagerCanListManyVersions(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		padding := strings.Repeat(" ", 1<<20)
+		for range 128 {
+			_, _ = io.WriteString(w, padding)
+		}
+		_, _ = io.WriteString(w, "[{}]")
+	}))
+	defer server.Close()
+	client := api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	node := cluster.Node{Name: "b", Address: "127.0.0.1", Ports: cluster.Ports{API: server.Listener.Addr().(*net.TCPAddr).Port}}
+	if list, err := client.FileVersions(t.Context(), node, "/data"); len(list) != 1 {
+		t.Errorf("got %d versions: %v", len(list), err)
+	}
+}
