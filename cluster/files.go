@@ -38,6 +38,8 @@ type FilesReport struct {
 	// OldCopy says that a folder is an old copy that has not caught up with another manager yet, and
 	// what to do. It affects no election, so Complete may be Yes meanwhile.
 	OldCopy string `json:"old_copy,omitempty"`
+	// UnknownOwners says that some files have another host's number as their owner.
+	UnknownOwners bool `json:"unknown_owners,omitempty"`
 }
 
 // LagHint begins the output of the check files if it fails only because the node lags.
@@ -55,6 +57,10 @@ func (r FilesReport) KeepsUp() bool {
 	const normalLag = 5 * time.Second
 	return r.Problem == "" && (r.Complete == Yes || r.Complete == No && r.Lacks.Changes > 0 && r.Lacks.Age() < normalLag)
 }
+
+// SuitsBackups reports whether a standby can take the backups. A backup names each owner by the
+// accounts of its host, where the number of an unknown owner may be another user's.
+func (r FilesReport) SuitsBackups() bool { return r.KeepsUp() && !r.UnknownOwners }
 
 // StaleReason returns why a standby with this report does not get new files, or "". An empty report
 // means that file-sync is down. Other problems do not count: a single unreadable name, or too few

@@ -110,7 +110,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 		conditions = append(conditions, unmerged...)
 		r.Unmerged = slices.Sorted(maps.Keys(e.role.get().Unmerged))
 	}
-	if len(folders.unknownOwners) > 0 {
+	if r.UnknownOwners = len(folders.unknownOwners) > 0; r.UnknownOwners {
 		conditions = append(conditions, unknownOwnersCondition(self, folders.unknownOwners))
 	}
 	for _, c := range conditions {
