@@ -26,6 +26,7 @@ type Access struct {
 	rejected     rejection              // guarded by mu
 	mustReload   atomic.Bool            // the server has not read the accepted rules yet
 	allowedRules atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
+	rechecked    atomic.Pointer[rulesCheck]
 }
 
 // Our two user name maps in pg_ident.conf.

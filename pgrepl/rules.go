@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -59,10 +60,13 @@ const retryRulesAfter = time.Minute
 
 // RefreshRules applies the operator's changes to pg_hba.conf and pg_ident.conf. If PostgreSQL finds
 // an error, the former rules stay, and it returns the problem. It does nothing while clients are
-// denied or the server is down.
+// denied or the server is down. It also reports rules that have become invalid without a change.
 func (a *Access) RefreshRules(ctx context.Context) (problem string, err error) {
 	defer wrap(&err, "apply the authentication rules")
-	if problem, err = a.acceptRules(ctx); err == nil && a.mustReload.Swap(false) {
+	if problem, err = a.acceptRules(ctx); problem == "" && err == nil && !a.mustReload.Load() {
+		problem = a.recheckRules(ctx)
+	}
+	if err == nil && a.mustReload.Swap(false) {
 		err = a.settings.reloadAll(ctx)
 		a.mustReload.Store(err != nil)
 	}
@@ -70,6 +74,39 @@ func (a *Access) RefreshRules(ctx context.Context) (problem string, err error) {
 		return problem, nil
 	}
 	return problem, err
+}
+
+// recheckRulesEvery is how often PostgreSQL parses accepted rules again while they are valid.
+const recheckRulesEvery = 10 * time.Second
+
+// rulesCheck is the last result of recheckRules.
+type rulesCheck struct {
+	problem string
+	at      time.Time
+}
+
+// recheckRules reports accepted rules that have become invalid, as when a file that they include is
+// gone. PostgreSQL then ignores the reload with which a promotion allows clients. Without an
+// answer, the last result stands.
+func (a *Access) recheckRules(ctx context.Context) (problem string) {
+	last := cmp.Or(a.rechecked.Load(), &rulesCheck{})
+	if last.problem == "" && time.Since(last.at) < recheckRulesEvery {
+		return ""
+	}
+	from, err := a.settings.readOriginals()
+	if open, _ := a.clientsAllowed(); err != nil || !open {
+		return last.problem
+	}
+	switch problem, err = a.findError(ctx, from); {
+	case err != nil:
+		problem = last.problem
+	case problem != "":
+		problem += "; until you correct that, it may not start, and may admit no client after a failover"
+	case last.problem != "":
+		a.mustReload.Store(true)
+	}
+	a.rechecked.Store(&rulesCheck{problem, time.Now()})
+	return problem
 }
 
 // acceptRules lets PostgreSQL parse changed rules, which it can only do in place.
@@ -100,7 +137,9 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 		}
 		problem += "; " + effect + " until you " + certRuleRemedy
 	} else if err = a.writeRules(true, rules); err == nil {
-		problem, err = a.findError(ctx, from)
+		if problem, err = a.findError(ctx, from); problem != "" {
+			problem += "; it keeps the former rules until you correct that"
+		}
 	}
 	if problem != "" {
 		a.rejected = rejection{text, problem, time.Now()}
@@ -178,14 +217,11 @@ func (a *Access) findError(ctx context.Context, from originals) (problem string,
 	if err != nil {
 		return "", err
 	}
-	err = a.sessions.row(ctx, `select coalesce(min(format('line %s of %s: %s', line, file, error)), '') from (
+	err = a.sessions.row(ctx, `select coalesce(min(format('PostgreSQL rejects line %s of %s: %s', line, file, error)), '') from (
 			select line_number - $1, $2::text, error from pg_hba_file_rules union all
 			select line_number - $3, $4::text, error from pg_ident_file_mappings
 		) e(line, file, error) where error is not null`,
 		[]any{strings.Count(a.cfg.hba(true, ""), "\n"), from.HBA,
 			strings.Count(a.cfg.identText(strings.Fields(managers), ""), "\n"), from.Ident}, &problem)
-	if problem != "" {
-		problem = fmt.Sprintf("PostgreSQL rejects %s; it keeps the former rules until you correct that", problem)
-	}
 	return problem, err
 }
