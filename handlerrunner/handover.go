@@ -320,7 +320,8 @@ func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Tim
 		own.LastWrite = &election.LastWrite{Clock: time.Now()} // recheckClaim has found no write that counts
 	}
 	return h.elector.hold(ctx, election.Ballot{
-		View: view, Epoch: own.Epoch, Answers: []election.Answer{own}, Target: r.target, Exclude: []string{h.Node},
+		View: view, Epoch: own.Epoch, Answers: []election.Answer{own}, Exclude: []string{h.Node},
+		Target: r.target, Claimed: r.claim != nil,
 	}, began)
 }
 

@@ -63,6 +63,8 @@ type Ballot struct {
 	GiveUp  []string // minorities' nodes whose databases are kept only if no other node can win; see Wait.Apply
 	// Forced is set if an operator chose Target and accepts that it may lack acknowledged commits.
 	Forced bool
+	// Claimed is set if the active node hands over because it has accepted the claim of Target.
+	Claimed bool
 	// Urgent is set if no node has been active for a long time. An avoided node, or one with a
 	// warning, then wins without waiting for another node's WAL catch-up.
 	Urgent bool
@@ -106,6 +108,9 @@ type Outcome struct {
 func Elect(b Ballot) Outcome {
 	if b.Forced {
 		return electForced(b)
+	}
+	if b.Claimed {
+		return electAfterClaim(b)
 	}
 	for _, a := range b.Answers {
 		if a.Veto {

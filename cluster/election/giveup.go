@@ -24,6 +24,17 @@ func electForced(b Ballot) Outcome {
 	return Outcome{Reason: "an operator chose " + b.Target, Rejected: []Rejected{{b.Target, reason}}}
 }
 
+// electAfterClaim keeps no other minority's database than the target's. The node that hands over
+// reports no last write, but it has compared its writes only with those of the target.
+func electAfterClaim(b Ballot) Outcome {
+	b.Claimed = false
+	out := Elect(b)
+	if out.Minority != nil && out.Winner != b.Target {
+		return Outcome{Reason: fmt.Sprintf("only the claim of %s was accepted, and not one of %s", b.Target, out.Winner), Rejected: out.Rejected}
+	}
+	return out
+}
+
 // electWithout holds an election in which the minorities' databases of some nodes are given up.
 // Such a node still counts for the sync set, as if its WAL ended at the fork: it has confirmed no
 // commit beyond that. One that has forgotten the minority may have, and does not count.
