@@ -159,7 +159,8 @@ func (r *runner) status(ctx context.Context) backups.Node {
 	defer cancel()
 	files, err := r.host.Files()
 	n := backups.Node{Problem: r.problem.Load().(string), Version: r.version.Get(ctx) + ", session " + pgbackrest.SessionVersion,
-		Foreign: wal.Timeline(r.foreign.Load()), IsCurrent: err == nil && files.SuitsBackups() && r.pg.Monitor.Observe(ctx).Streaming()}
+		Foreign: wal.Timeline(r.foreign.Load()), IsCurrent: err == nil && files.KeepsUp() && r.pg.Monitor.Observe(ctx).Streaming()}
+	n.UnknownOwners = files.UnknownOwners
 	if conf := r.host.Config.Backup; conf != nil {
 		n.Repository, n.KeepDays = strings.TrimRight(conf.Repository, "/"), conf.KeepDays
 	}

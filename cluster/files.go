@@ -58,10 +58,6 @@ func (r FilesReport) KeepsUp() bool {
 	return r.Problem == "" && (r.Complete == Yes || r.Complete == No && r.Lacks.Changes > 0 && r.Lacks.Age() < normalLag)
 }
 
-// SuitsBackups reports whether a standby can take the backups. A backup names each owner by the
-// accounts of its host, where the number of an unknown owner may be another user's.
-func (r FilesReport) SuitsBackups() bool { return r.KeepsUp() && !r.UnknownOwners }
-
 // StaleReason returns why a standby with this report does not get new files, or "". An empty report
 // means that file-sync is down. Other problems do not count: a single unreadable name, or too few
 // inotify watches, keep no file from arriving.

@@ -83,7 +83,7 @@ func TestOwnerIsRepairedOnceItsNameIsKnown(t *testing.T) {
 	if r := b.report(); !r.KeepsUp() || b.read("dir/x") != "1" || !strings.Contains(fmt.Sprint(r.Warnings), `create the user "anna" on b`) {
 		t.Errorf("b has %v, and reports %+v", b.contents(), r)
 	}
-	if b.report().SuitsBackups() {
+	if !b.report().UnknownOwners {
 		t.Error("b would save anna's files as bob's")
 	}
 	b.setUsers(map[string]int{"bob": 1003, "anna": 1004})
@@ -91,7 +91,7 @@ func TestOwnerIsRepairedOnceItsNameIsKnown(t *testing.T) {
 	b.hasOwner("dir", "1004:50 755")
 	b.hasOwner("dir/x", "1004:50 644")
 	b.hasOwner("dir/link", "1004:50 777")
-	if r := b.report(); r.Complete != cluster.Yes || !r.SuitsBackups() || len(r.Warnings)+len(a.report().Warnings) > 0 {
+	if r := b.report(); r.Complete != cluster.Yes || r.UnknownOwners || len(r.Warnings)+len(a.report().Warnings) > 0 {
 		t.Errorf("b reports %+v, and a warns of %q", r, a.report().Warnings)
 	}
 }

@@ -179,6 +179,18 @@ func TestWorker(t *testing.T) {
 	}
 }
 
+// Only a backup of files has owners. The other tasks must not burden the active node for that.
+func TestStandbyWithUnknownOwnersSavesNoFiles(t *testing.T) {
+	s, v := trio()
+	v.Sync.Members = []string{"b"}
+	s.Note("b", Node{IsCurrent: true, UnknownOwners: true, Version: s.Nodes["a"].Version}, v, noon)
+	for task, want := range map[Task]string{Files: "a", Database: "b", Drill: "b"} {
+		if got := s.Worker(task, v, noon); got != want {
+			t.Errorf("%s: %q works, want %q", task, got, want)
+		}
+	}
+}
+
 func TestOneRunAtATime(t *testing.T) {
 	s, v := trio()
 	if s.Claim(Database, "c", v, noon) || s.Claim(Drill, "b", v, noon) || !s.Claim(Database, "b", v, noon) {

@@ -113,6 +113,10 @@ type Node struct {
 	IsCurrent bool      `json:"is_current"`        // it streams, and keeps up with all roots
 	Roots     string    `json:"roots,omitempty"`   // see Roots.Checksum; empty from an older release
 
+	// UnknownOwners says that some of its files have another host's number as their owner. Its backup
+	// would give them to whoever has that number on this host.
+	UnknownOwners bool `json:"unknown_owners,omitempty"`
+
 	Repository string       `json:"repository,omitempty"` // empty without one, and from an older release
 	KeepDays   int          `json:"keep_days,omitempty"`  // zero in the same cases
 	Foreign    wal.Timeline `json:"foreign,omitempty"`    // a timeline that somebody else has archived
@@ -243,7 +247,7 @@ func (t Task) MayRunDuring(restore *cluster.Restore) bool {
 
 // Worker returns the node that should run a task, or "" if no node is active. It prefers a standby,
 // so that the active node keeps its processor and its disk for the application. A standby saves
-// the files only if it has the active node's roots.
+// the files only if it has the active node's roots, and knows all owners.
 func (s State) Worker(t Task, v cluster.View, now time.Time) string {
 	active, ok := v.Active()
 	if !ok {
@@ -253,8 +257,8 @@ func (s State) Worker(t Task, v cluster.View, now time.Time) string {
 		n := s.Nodes[name]
 		inSync := v.SyncMode() == cluster.Async || slices.Contains(v.Sync.Members, name)
 		roots := s.Nodes[active.Name].Roots
-		hasRoots := t != Files || roots == "" || n.Roots == roots
-		if t != WAL && name != active.Name && inSync && hasRoots && n.IsAlive(now) && n.IsCurrent && n.Problem == "" &&
+		hasFiles := t != Files || (roots == "" || n.Roots == roots) && !n.UnknownOwners
+		if t != WAL && name != active.Name && inSync && hasFiles && n.IsAlive(now) && n.IsCurrent && n.Problem == "" &&
 			n.Version == s.Nodes[active.Name].Version { // pgBackRest works only with its own version
 			return name
 		}
