@@ -112,8 +112,9 @@ func Open(dir string) (*Cluster, error) {
 	return &c, nil
 }
 
-// CheckOwner fails unless only root or the caller can have filled a folder. Anybody can create a name
-// in /var/tmp first, and so choose the programs that we run and the folders that we delete.
+// CheckOwner fails unless a folder belongs to root or to the caller, and is not writable by all.
+// Anybody can create a name in /var/tmp first, and so choose the programs that we run and the
+// folders that we delete.
 func CheckOwner(dir string) error {
 	trusted := []string{"0", strconv.Itoa(os.Geteuid()), os.Getenv("SUDO_UID")}
 	for _, stat := range []func(string) (fs.FileInfo, error){os.Lstat, os.Stat} {
