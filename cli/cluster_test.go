@@ -29,6 +29,14 @@ func TestVotersHint(t *testing.T) {
 	}
 }
 
+// Raft can have more voters than the cluster has, so most members may be no quorum.
+func TestVotersHintNamesTheSilentVoters(t *testing.T) {
+	v := cluster.VerdictReport{Verdict: cluster.Majority, Reached: []string{"a", "b"}, Missing: []string{"c"}}
+	if err := withVotersHint(registry.ErrUnavailable, v); !strings.Contains(err.Error(), "start c too") {
+		t.Error(err)
+	}
+}
+
 func TestVotersHintNamesAnUnusableLeader(t *testing.T) {
 	v := cluster.VerdictReport{Verdict: cluster.Majority, Reached: []string{"a", "b"}, UnusableLeader: "c"}
 	for _, cause := range []error{registry.ErrUnavailable, context.DeadlineExceeded} {

@@ -154,8 +154,12 @@ func withVotersHint(err error, v cluster.VerdictReport) error {
 	if v.Verdict != cluster.Majority {
 		return fmt.Errorf("%w\nconsul-watcher says: %s", err, v.Reason)
 	}
-	return fmt.Errorf("%w\nMost voters answer (%s). Check 'systemctl status understudy-consul' on them. If it runs there, restart it on one after the other. "+
-		"If that does not help, see \"Consul's data was deleted\" in docs/guides/troubleshooting.md", err, strings.Join(v.Reached, ", "))
+	var silent string
+	if len(v.Missing) > 0 {
+		silent = ", but Consul may count the vote of a removed node, so start " + strings.Join(v.Missing, " and ") + " too"
+	}
+	return fmt.Errorf("%w\nMost voters answer (%s)%s. Check 'systemctl status understudy-consul' on them. If it runs there, restart it on one after the other. "+
+		"If that does not help, see \"Consul's data was deleted\" in docs/guides/troubleshooting.md", err, strings.Join(v.Reached, ", "), silent)
 }
 
 // withAddressHint adds a likely cause to an error of Consul, if this host lacks the node's address.

@@ -63,9 +63,11 @@ func (v View) OverdueRemovals(now time.Time) (names []string) {
 	return names
 }
 
-// StrayRemedy says how to remove one of the StrayServers.
+// StrayRemedy says how to remove one of the StrayServers. Its host may be unable to leave Consul,
+// and its vote then counts as down.
 func StrayRemedy(address string) string {
-	return "If that host runs, run 'understudy cluster teardown --yes' there. " +
+	return "First start or remove each member that does not answer, or Consul can lose its quorum. " +
+		"If the host at " + address + " runs, run 'understudy cluster teardown --yes' there. " +
 		"Then run 'understudy cluster nodes remove " + address + "' on a manager."
 }
 

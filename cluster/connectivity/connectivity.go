@@ -186,10 +186,8 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 	case reached+otherCA+unknown >= needed:
 		j.lastMajority = now
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader, %s, and %d are not known", answer, otherCA+unknown))
-	case !c.BootedAt.IsZero() && !c.HadAllCommits:
-		return j.as(cluster.Undecided, answer+", and this host has booted and may lack the last commits. "+endBootWait)
-	case now.Sub(c.BootedAt) < BootWait:
-		return j.as(cluster.Undecided, fmt.Sprintf("%s, and this host has booted less than %s ago. %s", answer, BootWait, endBootWait))
+	case !c.BootedAt.IsZero() && !c.HadAllCommits, now.Sub(c.BootedAt) < BootWait:
+		return j.as(cluster.Undecided, answer+", and "+c.bootWaitReason(removed > 0))
 	case now.Sub(j.lastMajority) < after:
 		j.Due = j.lastMajority.Add(after)
 		return j.as(cluster.Undecided, fmt.Sprintf("Consul has no leader and %s; the verdict changes if this lasts %s", answer, after))
@@ -199,6 +197,17 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 		return j.as(cluster.Isolated, answer+", and "+cluster.ErrRemoved.Error())
 	}
 	return j.minorityOrIsolated(c, before, reached <= 1 && refused == 0, fmt.Sprintf("for %s Consul has had no leader and %s", after, answer))
+}
+
+// bootWaitReason says why a host waits after its boot. A removed node must not be told to serve.
+func (c Observation) bootWaitReason(removed bool) string {
+	switch {
+	case removed:
+		return cluster.ErrRemoved.Error()
+	case !c.HadAllCommits:
+		return "this host has booted and may lack the last commits. " + endBootWait
+	}
+	return fmt.Sprintf("this host has booted less than %s ago. %s", BootWait, endBootWait)
 }
 
 // lastMajorityContact returns the latest time at which this node may have reached the majority:

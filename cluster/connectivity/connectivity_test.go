@@ -79,6 +79,9 @@ var judged = []struct {
 		c.Voters = append(c.Voters, "node4")
 		c.Contacts["node4"] = unreachable(ProbeOtherCA, noon)
 	}, cluster.Minority, ""},
+	{"a peer has removed this node, which has just booted", func(c *Observation, _ *Judgement) {
+		c.Contacts["node2"], c.BootedAt = unreachable(ProbeRemoved, noon), noon
+	}, cluster.Undecided, "1 of 3 voters answer, and a voter says that this node was removed"},
 	{"a peer has removed this node", func(c *Observation, _ *Judgement) {
 		c.Contacts["node2"] = unreachable(ProbeRemoved, noon)
 	}, cluster.Isolated, "1 of 3 voters answer, and a voter says that this node was removed"},

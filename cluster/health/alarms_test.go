@@ -241,6 +241,16 @@ func TestAStrayServerIsNotClearedWithoutTheMonitor(t *testing.T) {
 	}
 }
 
+// A member that was reverted to its former address has two votes, and only the stray one runs.
+func TestAStrayServerStaysUntilTheSilentVotersAreGone(t *testing.T) {
+	s := healthy()
+	s.Nodes[0].Report.Vitals.StrayServers = []string{"10.0.0.9"}
+	before, _, found := strings.Cut(Alarms(s)[0].Remedy, "teardown")
+	if !found || !strings.Contains(before, "start or remove") {
+		t.Errorf("the remedy can cost Consul its quorum: %s", Alarms(s)[0].Remedy)
+	}
+}
+
 // no_failover can be set for good. Its alarm must not hide a pause that somebody has forgotten.
 func TestAPauseIsNewsDespiteNoFailover(t *testing.T) {
 	s := healthy()
