@@ -46,3 +46,11 @@ func TestVotersHintNamesAnUnusableLeader(t *testing.T) {
 		}
 	}
 }
+
+// A restore pauses the cluster, and refuses 'cluster resume'.
+func TestNoActiveNodeInARestore(t *testing.T) {
+	_, err := active(cluster.View{Info: &cluster.Info{Restore: &cluster.Restore{Node: "b", Step: cluster.RestoreDatabase}}})
+	if !errors.Is(err, errNoActive) || strings.Contains(err.Error(), "resume") || !strings.Contains(err.Error(), "'understudy restore --yes' on b") {
+		t.Error(err)
+	}
+}

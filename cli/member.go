@@ -190,6 +190,9 @@ func active(v cluster.View) (cluster.Node, error) {
 	switch {
 	case ok:
 		return n, nil
+	case v.Restore() != nil && v.Paused():
+		return n, fmt.Errorf("%w, and holds no election during a restore; "+
+			"if that was interrupted, run 'understudy restore --yes' on %s", errNoActive, v.Restore().Node)
 	case v.Paused():
 		return n, fmt.Errorf("%w with the lock, and a paused cluster holds no election; "+
 			"fix what 'understudy cluster check' reports, or run 'understudy cluster resume'", errNoActive)
