@@ -6,13 +6,15 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
 // job-runner logs in as JobsRole, which owns JobsSchema and nothing else. The role is a client like
 // any other: it connects only while clients are allowed, and loses its sessions when they do.
 const (
 	JobsRole   = "understudy_jobs"
-	JobsSchema = "understudy_jobs"
+	JobsSchema = divergence.JobsSchema
 )
 
 // OpenJobs creates the role and the schema of the job queue in a database of the primary. It is

@@ -122,8 +122,11 @@ const deadlockDetected, lockNotAvailable, unknownDatabase = "40P01", "55P03", "3
 // AppliedTable is the schema and name of the table in which Apply records its changes.
 var AppliedTable = [2]string{"understudy", "applied"}
 
-// JobTable is the schema and name of the table that holds the queue of jobs.
-var JobTable = [2]string{"understudy_jobs", "river_job"}
+// JobsSchema holds the tables of the job queue.
+const JobsSchema = "understudy_jobs"
+
+// JobTable is the schema and name of the table that holds the jobs.
+var JobTable = [2]string{JobsSchema, "river_job"}
 
 var errDryRun = errors.New("rolled back")
 
