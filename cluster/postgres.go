@@ -102,6 +102,14 @@ func (db Database) FlushedUpTo(lsn wal.LSN) []string {
 	return slices.Compact(names)
 }
 
+// RulesReport describes pg_hba.conf and pg_ident.conf on one node.
+type RulesReport struct {
+	Problem string
+	// Invalid is set if PostgreSQL rejects even the rules that it once accepted. After a promotion
+	// it may then admit no client.
+	Invalid bool
+}
+
 // SettingsReport describes PostgreSQL's settings on one node.
 type SettingsReport struct {
 	Known          bool     `json:"known"`                     // false while the server is down

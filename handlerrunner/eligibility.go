@@ -61,6 +61,9 @@ func (e *eligibility) warning() string {
 	if mismatch := e.incompatibility(); mismatch != "" { // first, because an alarm quotes it
 		return mismatch
 	}
+	if e.Rules != nil && e.Rules().Invalid {
+		return "its PostgreSQL rejects its authentication rules"
+	}
 	for _, s := range e.configStatus() {
 		if s.Pending {
 			return "it cannot install the current " + s.Path

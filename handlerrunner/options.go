@@ -28,6 +28,7 @@ type Options struct {
 	Storage       func() cluster.StorageReport  // from check-runner; empty when it is old
 	Services      func() cluster.ServicesReport // from check-runner; nothing passes when it is old
 	Config        func() []cluster.ConfigStatus // of the paths under config:; may be nil
+	Rules         func() cluster.RulesReport    // of pg_hba.conf and pg_ident.conf; may be nil
 	Leave         func(context.Context) error   // leaves Consul for good; may be repeated
 	// HasFolders says that understudy.yaml lists folders under files:.
 	HasFolders bool

@@ -105,9 +105,9 @@ func TestRefreshRules(t *testing.T) {
 	edit := func(name, text, wantProblem string) {
 		t.Helper()
 		must(t, os.WriteFile(filepath.Join(filepath.Dir(a.Instance.ConfigFile), name), []byte(text), 0o644))
-		problem, err := a.Access.RefreshRules(ctx)
-		if must(t, err); !strings.Contains(problem, wantProblem) || wantProblem == "" && problem != "" {
-			t.Errorf("the problem is %q, want %q", problem, wantProblem)
+		r, err := a.Access.RefreshRules(ctx)
+		if must(t, err); !strings.Contains(r.Problem, wantProblem) || r.Invalid || wantProblem == "" && r.Problem != "" {
+			t.Errorf("the report is %+v, want %q", r, wantProblem)
 		}
 	}
 	const valid = "local all postgres trust\nhost all all 127.0.0.0/8 trust\n"

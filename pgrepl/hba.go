@@ -24,7 +24,7 @@ type Access struct {
 
 	mu           sync.Mutex             // held while the rules are written
 	rejected     rejection              // guarded by mu
-	mustReload   atomic.Bool            // the server has not read the accepted rules yet
+	mustReload   atomic.Bool            // the server may not have read the accepted rules
 	allowedRules atomic.Pointer[string] // hbaSnapshot when clients were allowed, or nil
 	rechecked    atomic.Pointer[rulesCheck]
 }
@@ -120,6 +120,7 @@ func (a *Access) applyHBA(ctx context.Context, open bool, reload func(context.Co
 	go func() { synced <- sync() }()
 	if err = errors.Join(reload(ctx), <-synced); err == nil && open {
 		a.allowedRules.Store(&rules)
+		a.mustReload.Store(true) // the server ignores rules that are invalid just now
 	}
 	return err
 }

@@ -26,8 +26,8 @@ func TestCertificateOfAMemberIsNoDatabaseUser(t *testing.T) {
 	_, err := a.Access.RefreshRules(ctx)
 	must(t, err)
 	write(a.Instance.ConfigFile, "local all postgres trust\nhostssl all all all cert\n")
-	if problem, err := a.Access.RefreshRules(ctx); err != nil || !strings.HasPrefix(problem, "line 2 of ") {
-		t.Errorf("the problem is %q, %v", problem, err)
+	if r, err := a.Access.RefreshRules(ctx); err != nil || !strings.HasPrefix(r.Problem, "line 2 of ") {
+		t.Errorf("the problem is %q, %v", r.Problem, err)
 	}
 	if _, err := connectWith(t, a, ca.Issue(t, "postgres", "127.10.2.12", "witness"), "dbname=postgres user=postgres"); err == nil {
 		t.Error("the witness has logged in as the superuser")
@@ -86,9 +86,9 @@ func checkCertRuleWithoutAcceptedRules(t *testing.T, a *node) {
 	}
 
 	must(t, os.WriteFile(accepted, []byte("damaged"), 0o644))
-	problem, err := a.Access.RefreshRules(ctx)
-	if err != nil || !strings.HasPrefix(problem, "line 3 of ") || !strings.Contains(problem, "have no effect") {
-		t.Errorf("the problem is %q, %v", problem, err)
+	r, err := a.Access.RefreshRules(ctx)
+	if err != nil || !strings.HasPrefix(r.Problem, "line 3 of ") || !strings.Contains(r.Problem, "have no effect") {
+		t.Errorf("the problem is %q, %v", r.Problem, err)
 	}
 	expectCut("after damage to the accepted rules")
 }

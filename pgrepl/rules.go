@@ -9,6 +9,8 @@ import (
 	"regexp"
 	"strings"
 	"time"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // operatorRules is the text of the operator's pg_hba.conf and pg_ident.conf.
@@ -61,19 +63,20 @@ const retryRulesAfter = time.Minute
 // RefreshRules applies the operator's changes to pg_hba.conf and pg_ident.conf. If PostgreSQL finds
 // an error, the former rules stay, and it returns the problem. It does nothing while clients are
 // denied or the server is down. It also reports rules that have become invalid without a change.
-func (a *Access) RefreshRules(ctx context.Context) (problem string, err error) {
+func (a *Access) RefreshRules(ctx context.Context) (r cluster.RulesReport, err error) {
 	defer wrap(&err, "apply the authentication rules")
-	if problem, err = a.acceptRules(ctx); problem == "" && err == nil && !a.mustReload.Load() {
-		problem = a.recheckRules(ctx)
-	}
-	if err == nil && a.mustReload.Swap(false) {
-		err = a.settings.reloadAll(ctx)
-		a.mustReload.Store(err != nil)
+	rejected, err := a.acceptRules(ctx)
+	invalid := a.recheckRules(ctx)
+	r = cluster.RulesReport{Problem: cmp.Or(invalid, rejected), Invalid: invalid != ""}
+	if err == nil && a.mustReload.Swap(false) && a.data.postmaster() != 0 {
+		if err = a.settings.reloadAll(ctx); err != nil {
+			a.mustReload.Store(true)
+		}
 	}
 	if isDown(err) {
-		return problem, nil
+		return r, nil
 	}
-	return problem, err
+	return r, err
 }
 
 // recheckRulesEvery is how often PostgreSQL parses accepted rules again while they are valid.
@@ -90,7 +93,7 @@ type rulesCheck struct {
 // answer, the last result stands.
 func (a *Access) recheckRules(ctx context.Context) (problem string) {
 	last := cmp.Or(a.rechecked.Load(), &rulesCheck{})
-	if last.problem == "" && time.Since(last.at) < recheckRulesEvery {
+	if last.problem == "" && !a.mustReload.Load() && time.Since(last.at) < recheckRulesEvery {
 		return ""
 	}
 	from, err := a.settings.readOriginals()

@@ -21,24 +21,36 @@ func TestRulesThatBecomeInvalid(t *testing.T) {
 	admins := filepath.Join(dir, "admins")
 	refresh := func(want string) {
 		t.Helper()
-		problem, err := a.Access.RefreshRules(ctx)
-		if must(t, err); !strings.Contains(problem, want) || want == "" && problem != "" {
-			t.Errorf("the problem is %q, want %q", problem, want)
+		r, err := a.Access.RefreshRules(ctx)
+		if must(t, err); !strings.Contains(r.Problem, want) || r.Invalid != (want != "") || want == "" && r.Problem != "" {
+			t.Errorf("the report is %+v, want %q", r, want)
 		}
 	}
 	must(t, os.WriteFile(admins, []byte("postgres\n"), 0o644))
-	must(t, os.WriteFile(filepath.Join(dir, "pg_hba.conf"), []byte("local all postgres trust\nhost all @"+admins+" 127.0.0.0/8 trust\n"), 0o644))
+	hba, rules := filepath.Join(dir, "pg_hba.conf"), "local all postgres trust\nhost all @"+admins+" 127.0.0.0/8 trust\n"
+	must(t, os.WriteFile(hba, []byte(rules), 0o644))
 	refresh("")
 
-	must(t, os.Rename(admins, admins+".away"))
-	refresh("line 2 of ")
-	must(t, a.Access.AllowClients(ctx, false))
-	refresh("line 2 of ")
-	must(t, a.Access.AllowClients(ctx, true))
-
-	must(t, os.Rename(admins+".away", admins))
-	refresh("")
-	c, err := pgx.Connect(ctx, a.DSN())
-	must(t, err)
-	must(t, c.Close(ctx))
+	promoteWithoutFile := func(meanwhile func()) {
+		t.Helper()
+		must(t, a.Access.AllowClients(ctx, false))
+		must(t, os.Rename(admins, admins+".away"))
+		must(t, a.Access.AllowClients(ctx, true))
+		meanwhile()
+		must(t, os.Rename(admins+".away", admins))
+		refresh("")
+		c, err := pgx.Connect(ctx, a.DSN())
+		must(t, err)
+		must(t, c.Close(ctx))
+	}
+	promoteWithoutFile(func() {}) // the file is back before the next check
+	promoteWithoutFile(func() { refresh("line 2 of ") })
+	promoteWithoutFile(func() { // a rejected edit does not hide the problem
+		must(t, os.WriteFile(hba, []byte(rules+"typo\n"), 0o644))
+		refresh("line 2 of ")
+		must(t, a.Access.AllowClients(ctx, false))
+		refresh("line 2 of ")
+		must(t, a.Access.AllowClients(ctx, true))
+		must(t, os.WriteFile(hba, []byte(rules), 0o644))
+	})
 }

@@ -45,9 +45,9 @@ type adapters struct {
 	address addressClaims
 
 	// current is a copy of host with the newest options and members. reconfigure replaces it.
-	current      atomic.Pointer[node.Host]
-	settings     atomic.Pointer[cluster.SettingsReport]
-	rulesProblem atomic.Pointer[string]
+	current  atomic.Pointer[node.Host]
+	settings atomic.Pointer[cluster.SettingsReport]
+	rules    atomic.Pointer[cluster.RulesReport]
 
 	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
 	changingCerts sync.Mutex
@@ -58,6 +58,7 @@ type adapters struct {
 func open(h *node.Host) (*adapters, error) {
 	a := &adapters{host: h, self: h.Record.Node, files: api.NewSocketClient(h.Layout.FileSyncSocket()), cutOff: make(chan struct{}, 1)}
 	a.current.Store(h)
+	a.rules.Store(&cluster.RulesReport{})
 	a.units = h.Units()
 	a.newView = make(chan struct{}, 1)
 	a.address.changed = make(chan struct{}, 1)
@@ -98,6 +99,7 @@ func (a *adapters) options() handlerrunner.Options {
 		},
 		HasFolders:   len(c.Files) > 0,
 		Config:       a.config.Status,
+		Rules:        func() cluster.RulesReport { return *a.rules.Load() },
 		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
 		Address:      a.address.report,

@@ -22,8 +22,6 @@ func (n reporter) Report(ctx context.Context) cluster.Report {
 	if settings := n.adapters.settings.Load(); settings != nil {
 		r.Settings = *settings
 	}
-	if problem := n.adapters.rulesProblem.Load(); problem != nil {
-		r.Settings.Problem = cmp.Or(r.Settings.Problem, *problem)
-	}
+	r.Settings.Problem = cmp.Or(r.Settings.Problem, n.adapters.rules.Load().Problem)
 	return r
 }

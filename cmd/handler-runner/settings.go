@@ -45,12 +45,12 @@ func (a *adapters) applySettings(ctx context.Context, h *handlerrunner.Handler) 
 func (a *adapters) refreshRules(ctx context.Context) error {
 	for wait.Sleep(ctx, settingsTick) == nil {
 		try, cancel := context.WithTimeout(ctx, settingsTimeout)
-		problem, err := a.pg.RefreshRules(try)
+		report, err := a.pg.RefreshRules(try)
 		cancel()
 		if err != nil {
-			problem = err.Error()
+			report = cluster.RulesReport{Problem: err.Error(), Invalid: a.rules.Load().Invalid}
 		}
-		a.rulesProblem.Store(&problem)
+		a.rules.Store(&report)
 	}
 	return nil
 }

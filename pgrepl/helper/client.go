@@ -176,8 +176,8 @@ func (c *Client) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 
 // RefreshRules applies the operator's changes to the authentication rules, or returns their
 // problem.
-func (c *Client) RefreshRules(ctx context.Context) (problem string, err error) {
-	return call[string](ctx, c, "refresh-rules", nil, quiet)
+func (c *Client) RefreshRules(ctx context.Context) (cluster.RulesReport, error) {
+	return call[cluster.RulesReport](ctx, c, "refresh-rules", nil, quiet)
 }
 
 // AllowClients admits clients, or ends their sessions and denies new ones.

@@ -52,6 +52,7 @@ func TestTrio(t *testing.T) {
 		{"a daemon dies", daemonsDie},
 		{"files", filesReplicate},
 		{"PostgreSQL dies on the active node", postgresDies},
+		{"a standby lacks a file of pg_hba.conf", missingRulesFile},
 		{"the node of Consul's leader dies", consulLeaderDies},
 		{"a standby is cut off", cutStandby},
 		{"the active node is frozen", activeFrozen},
