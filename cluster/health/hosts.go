@@ -57,6 +57,9 @@ func (j *judge) host(n Node) {
 		}
 		j.add(Disk, n.Name, Critical, "See \"A host has lost its state\" in docs/guides/troubleshooting.md.",
 			"%s has lost its state in /var/lib/understudy%s", n.Name, effect).addCauses("state")
+	} else if n.Report.StateReadOnly {
+		j.add(Disk, n.Name, Critical, `See "A manager cannot write its state" in docs/guides/troubleshooting.md.`,
+			"%s cannot write to /var/lib/understudy, so it cannot take part in elections", n.Name).addCauses("state")
 	}
 	if v.ConfigProblem != "" {
 		j.add(Config, n.Name, Warning, "Repair it before that host or a daemon restarts. 'understudy doctor' there names an invalid line or a missing drop-in.",

@@ -5,23 +5,32 @@ import (
 	"context"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/handlerrunner"
 )
 
-// reporter adds to a node's report what only people need.
+// reporter adds to a node's report what the Handler does not know.
 type reporter struct {
 	*handlerrunner.Handler
 	adapters *adapters
 }
 
 func (n reporter) Report(ctx context.Context) cluster.Report {
-	r := n.Handler.Report(ctx)
-	r.Clock, r.Vitals = time.Now(), n.adapters.host.Vitals()
-	r.WatcherDown = n.adapters.host.Verdict().At.IsZero()
-	if settings := n.adapters.settings.Load(); settings != nil {
+	return n.adapters.completeReport(n.Handler.Report(ctx))
+}
+
+func (a *adapters) completeReport(r cluster.Report) cluster.Report {
+	r.Clock, r.Vitals = time.Now(), a.host.Vitals()
+	r.WatcherDown = a.host.Verdict().At.IsZero()
+	if settings := a.settings.Load(); settings != nil {
 		r.Settings = *settings
 	}
-	r.Settings.Problem = cmp.Or(r.Settings.Problem, n.adapters.rules.Load().Problem)
+	r.Settings.Problem = cmp.Or(r.Settings.Problem, a.rules.Load().Problem)
+	// A standby writes its state only when an election needs its promise.
+	if a.host.Record.Node.Kind.HasDatabase() && unix.Access(a.host.Layout.State, unix.W_OK|unix.X_OK) != nil {
+		r.StateReadOnly, r.NotReady = true, cmp.Or(r.NotReady, "it cannot write to /var/lib/understudy")
+	}
 	return r
 }
