@@ -58,7 +58,6 @@ type adapters struct {
 func open(h *node.Host) (*adapters, error) {
 	a := &adapters{host: h, self: h.Record.Node, files: api.NewSocketClient(h.Layout.FileSyncSocket()), cutOff: make(chan struct{}, 1)}
 	a.current.Store(h)
-	a.rules.Store(&cluster.RulesReport{})
 	a.units = h.Units()
 	a.newView = make(chan struct{}, 1)
 	a.address.changed = make(chan struct{}, 1)
@@ -99,7 +98,7 @@ func (a *adapters) options() handlerrunner.Options {
 		},
 		HasFolders:   len(c.Files) > 0,
 		Config:       a.config.Status,
-		Rules:        func() cluster.RulesReport { return *a.rules.Load() },
+		Rules:        a.rulesReport,
 		WaitFiles:    a.waitFiles,
 		Hold:         a.hold,
 		Address:      a.address.report,

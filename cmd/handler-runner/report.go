@@ -27,7 +27,7 @@ func (a *adapters) completeReport(r cluster.Report) cluster.Report {
 	if settings := a.settings.Load(); settings != nil {
 		r.Settings = *settings
 	}
-	r.Settings.Problem = cmp.Or(r.Settings.Problem, a.rules.Load().Problem)
+	r.Settings.Problem = cmp.Or(r.Settings.Problem, a.rulesReport().Problem)
 	// A standby writes its state only when an election needs its promise.
 	if a.host.Record.Node.Kind.HasDatabase() && unix.Access(a.host.Layout.State, unix.W_OK|unix.X_OK) != nil {
 		r.StateReadOnly, r.NotReady = true, cmp.Or(r.NotReady, "it cannot write to /var/lib/understudy")

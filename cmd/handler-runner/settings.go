@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -48,11 +49,16 @@ func (a *adapters) refreshRules(ctx context.Context) error {
 		report, err := a.pg.RefreshRules(try)
 		cancel()
 		if err != nil {
-			report = cluster.RulesReport{Problem: err.Error(), Invalid: a.rules.Load().Invalid}
+			report = cluster.RulesReport{Problem: err.Error(), Invalid: a.rulesReport().Invalid}
 		}
 		a.rules.Store(&report)
 	}
 	return nil
+}
+
+// rulesReport returns the last result of refreshRules.
+func (a *adapters) rulesReport() cluster.RulesReport {
+	return *cmp.Or(a.rules.Load(), &cluster.RulesReport{})
 }
 
 // recheckAfter returns how long a report stays good while the settings do not change.
