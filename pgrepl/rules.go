@@ -139,6 +139,8 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 			effect = "that rule and all after it have no effect"
 		}
 		problem += "; " + effect + " until you " + certRuleRemedy
+	} else if !anyRule.Match(rules.HBA) { // PostgreSQL rejects such a file, but ours always has rules
+		problem = from.HBA + " is missing or has no rule; the former rules stay until you correct that"
 	} else if err = a.writeRules(true, rules); err == nil {
 		if problem, err = a.findError(ctx, from); problem != "" {
 			problem += "; it keeps the former rules until you correct that"
@@ -157,6 +159,9 @@ func (a *Access) acceptRules(ctx context.Context) (problem string, err error) {
 	a.mustReload.Store(true)
 	return "", a.user.writeFile(a.cfg.acceptedFile(), text, 0o600)
 }
+
+// anyRule matches a text that has more than comments and empty lines.
+var anyRule = regexp.MustCompile(`(?m)^\s*[^\s#]`)
 
 // certRule matches a rule that asks for nothing but a client certificate.
 var certRule = regexp.MustCompile(`^\s*hostssl(\s+\S+){3,}\s+(cert|trust\s.*clientcert=\S+)(\s|$)`)

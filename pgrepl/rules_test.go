@@ -54,3 +54,20 @@ func TestRulesThatBecomeInvalid(t *testing.T) {
 		must(t, os.WriteFile(hba, []byte(rules), 0o644))
 	})
 }
+
+// PostgreSQL itself rejects a pg_hba.conf that is missing or has no rule. Our own rules hide that.
+func TestMissingRulesAreNotAccepted(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.58")
+	_, err := a.Access.RefreshRules(ctx)
+	must(t, err)
+	must(t, os.Remove(filepath.Join(filepath.Dir(a.Instance.ConfigFile), "pg_hba.conf")))
+	r, err := a.Access.RefreshRules(ctx)
+	if must(t, err); !strings.Contains(r.Problem, "is missing or has no rule") {
+		t.Errorf("the problem is %q", r.Problem)
+	}
+	c, err := pgx.Connect(ctx, a.DSN())
+	must(t, err)
+	must(t, c.Close(ctx))
+}
