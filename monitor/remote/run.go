@@ -3,11 +3,15 @@ package remote
 import (
 	"context"
 	"errors"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"sync"
 	"time"
+
+	"golang.org/x/text/runes"
+	"golang.org/x/text/transform"
 )
 
 // Request is the body of POST /api/command.
@@ -39,27 +43,33 @@ func Runner(root string) Run {
 	return func(ctx context.Context, person string, args []string, send func(Output)) {
 		ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 		defer cancel()
-		var sending sync.Mutex
-		stream := func(wrap func(string) Output) writerFunc {
-			return func(text string) {
-				sending.Lock()
-				defer sending.Unlock()
-				send(wrap(text))
-			}
-		}
 		command := exec.CommandContext(ctx, program(), append([]string{"--root", root}, args...)...)
 		command.Dir, command.Env = "/", []string{PersonVariable + "=" + person}
-		command.Stdout = stream(func(s string) Output { return Output{Out: s} })
-		command.Stderr = stream(func(s string) Output { return Output{Err: s} })
-		code := 0
-		if err, exit := command.Run(), (*exec.ExitError)(nil); errors.As(err, &exit) && exit.Exited() {
-			code = exit.ExitCode()
-		} else if err != nil {
-			code = 1
-			send(Output{Err: "understudy: " + err.Error() + "\n"})
-		}
-		send(Output{Exit: &code})
+		runAndSend(command, send)
 	}
+}
+
+// runAndSend runs a command, and sends its output and then its exit code.
+func runAndSend(command *exec.Cmd, send func(Output)) {
+	var sending sync.Mutex
+	stream := func(wrap func(string) Output) io.Writer {
+		// This holds back half a character until the rest arrives. JSON would replace both halves.
+		return transform.NewWriter(writerFunc(func(text string) {
+			sending.Lock()
+			defer sending.Unlock()
+			send(wrap(text))
+		}), runes.ReplaceIllFormed())
+	}
+	command.Stdout = stream(func(s string) Output { return Output{Out: s} })
+	command.Stderr = stream(func(s string) Output { return Output{Err: s} })
+	code := 0
+	if err, exit := command.Run(), (*exec.ExitError)(nil); errors.As(err, &exit) && exit.Exited() {
+		code = exit.ExitCode()
+	} else if err != nil {
+		code = 1
+		send(Output{Err: "understudy: " + err.Error() + "\n"})
+	}
+	send(Output{Exit: &code})
 }
 
 // program finds the understudy command: beside the monitor in a checkout, or where the package
