@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
@@ -72,6 +73,7 @@ func App() *urfave.App {
 			backupCommand(), restoreCommand(), snapshotCommand(), jobsCommand(),
 			postgresCommand(), doctorCommand(), logsCommand(), alertsCommand(), usersCommand(), profilesCommand(),
 			haproxyCommand(), permissionsCommand(), waitForAddressCommand(), dev.Commands()},
+		ErrWriter: textWriter{os.Stderr},
 		// main prints the error, once.
 		ExitErrHandler: func(*urfave.Context, error) {},
 		OnUsageError:   onUsageError,

@@ -269,8 +269,7 @@ func writeExport(w io.Writer, format string, s divergence.Summary, changes io.Re
 	if format == "sql" {
 		return divergence.WriteSQL(w, s, changes)
 	}
-	_, err := io.Copy(w, changes)
-	return err
+	return copyJSON(w, changes)
 }
 
 func applyDivergence(c *urfave.Context, m *member, args []string) error {

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"bufio"
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -24,14 +26,38 @@ func jsonFlag() urfave.Flag { return &urfave.BoolFlag{Name: "json", Usage: "prin
 // show prints v as JSON if --json is set. Otherwise it calls text.
 func show(c *urfave.Context, v any, text func(io.Writer)) error {
 	if c.Bool("json") {
-		enc := json.NewEncoder(c.App.Writer)
-		enc.SetIndent("", "  ")
-		return enc.Encode(v)
+		text, err := json.MarshalIndent(v, "", "  ")
+		if err != nil {
+			return err
+		}
+		return copyJSON(c.App.Writer, bytes.NewReader(append(text, '\n')))
 	}
 	var all strings.Builder
 	text(&all)
 	fmt.Fprint(out(c), all.String())
 	return nil
+}
+
+// copyJSON copies JSON, and escapes the control characters that JSON allows in strings, such as
+// U+009B. The values stay the same.
+func copyJSON(w io.Writer, text io.Reader) error {
+	from, to := bufio.NewReader(text), bufio.NewWriter(w)
+	for {
+		r, _, err := from.ReadRune()
+		switch {
+		case err == io.EOF:
+			return to.Flush()
+		case err != nil:
+			return errors.Join(err, to.Flush())
+		case blankControl(r) != r:
+			_, err = fmt.Fprintf(to, `\u%04x`, r)
+		default:
+			_, err = to.WriteRune(r)
+		}
+		if err != nil {
+			return err
+		}
+	}
 }
 
 // PrintableText replaces control characters, except newlines and tabs. Errors and output can hold
@@ -135,6 +161,9 @@ type progress struct {
 
 func newProgress(c *urfave.Context) *progress {
 	p := &progress{w: c.App.ErrWriter}
+	if text, ok := p.w.(textWriter); ok {
+		p.w = text.w // progress erases lines with an escape sequence, so it cleans its texts itself
+	}
 	if f, ok := p.w.(*os.File); ok {
 		p.terminal = term.IsTerminal(int(f.Fd()))
 	}
@@ -171,7 +200,7 @@ func (p *progress) begin(name string) {
 		tick := time.NewTicker(time.Second)
 		defer tick.Stop()
 		for {
-			fmt.Fprintf(p.w, "\r\033[K  … %s (%.0f s)", name, time.Since(p.began).Seconds())
+			fmt.Fprintf(p.w, "\r\033[K  … %s (%.0f s)", PrintableText(name), time.Since(p.began).Seconds())
 			select {
 			case <-p.stop:
 				fmt.Fprint(p.w, "\r\033[K")
@@ -193,7 +222,7 @@ func (p *progress) end(name string, err error) {
 	} else if err != nil {
 		mark = "FAILED"
 	}
-	fmt.Fprintf(p.w, "%s  %s (%.1f s)\n", mark, name, time.Since(p.began).Seconds())
+	fmt.Fprintf(p.w, "%s  %s (%.1f s)\n", mark, PrintableText(name), time.Since(p.began).Seconds())
 	if errors.Is(errors.Unwrap(err), membership.ErrSkipped) {
 		p.Note(err.Error())
 	}

@@ -174,7 +174,7 @@ func runRemotely(ctx context.Context, all profiles, args []string) error {
 	address, err := p.Refresh(ctx)
 	if err == nil {
 		_ = all.save() // the managers that were known before still help
-		code, err = p.Run(ctx, address, args, os.Stdout, os.Stderr)
+		code, err = p.Run(ctx, address, args, textWriter{os.Stdout}, textWriter{os.Stderr})
 	}
 	if err != nil && command.Name == "cluster check" {
 		fmt.Printf("UNDERSTUDY UNKNOWN: %s\n", cluster.OneLine(err.Error()))
