@@ -86,7 +86,7 @@ func showCerts(c *urfave.Context, m *member, _ []string) error {
 		return err
 	}
 	if err != nil {
-		fmt.Fprintf(c.App.ErrWriter, "cannot list the other members: %v\n", err)
+		fmt.Fprintf(c.App.ErrWriter, "warning: cannot list the other members: %v\n", err)
 	}
 	return nil
 }

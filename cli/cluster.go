@@ -159,7 +159,7 @@ func withJoinTimeout(c *urfave.Context, r *membership.Request) (context.Context,
 func printWarnings(w io.Writer, warnings ...string) {
 	for _, warning := range warnings {
 		if warning != "" {
-			fmt.Fprintf(w, "Warning: %s.\n", cluster.OneLine(warning))
+			fmt.Fprintf(w, "warning: %s.\n", cluster.OneLine(warning))
 		}
 	}
 }

@@ -140,7 +140,7 @@ func listDivergences(c *urfave.Context, m *member, _ []string) error {
 		return err
 	}
 	if len(silent) > 0 {
-		fmt.Fprintf(c.App.ErrWriter, "the list may be incomplete; these nodes do not answer: %s\n", strings.Join(silent, ", "))
+		fmt.Fprintf(c.App.ErrWriter, "warning: the list may be incomplete; these nodes do not answer: %s\n", strings.Join(silent, ", "))
 	}
 	return show(c, list, func(w io.Writer) {
 		var lines [][]string

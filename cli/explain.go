@@ -59,7 +59,7 @@ func explainChange(c *urfave.Context) error {
 		return err
 	}
 	if unread != nil {
-		fmt.Fprintf(c.App.ErrWriter, "some events are left out: %v\n", unread)
+		fmt.Fprintf(c.App.ErrWriter, "warning: some events are left out: %v\n", unread)
 	}
 	return show(c, change, func(w io.Writer) { fmt.Fprint(w, change.Report(time.Local)) })
 }

@@ -204,7 +204,7 @@ func preferredWarning(view cluster.View, name string) string {
 	if _, member := view.Nodes[name]; member || name == "" {
 		return ""
 	}
-	return fmt.Sprintf("Warning: %s is not a member, so preferred_primary has no effect until it joins. The managers are: %s\n",
+	return fmt.Sprintf("warning: %s is not a member, so preferred_primary has no effect until it joins. The managers are: %s\n",
 		name, strings.Join(view.Managers(), ", "))
 }
 

@@ -35,7 +35,7 @@ func TestOutputCannotSteerATerminal(t *testing.T) {
 	var text strings.Builder
 	printWarnings(out(urfave.NewContext(&urfave.App{Writer: &text}, nil, nil)), "version \x1b[2J\u009b\nto do")
 	fmt.Fprint(out(urfave.NewContext(&urfave.App{Writer: &text}, nil, nil)), "\x1b[2J\u009b")
-	if want := "Warning: version [2J to do.\n [2J "; text.String() != want {
+	if want := "warning: version [2J to do.\n [2J "; text.String() != want {
 		t.Errorf("got %q, want %q", &text, want)
 	}
 }

@@ -114,7 +114,7 @@ func printAppNotes(w io.Writer, rows []nodeRow) {
 		}
 	}
 	for _, difference := range differentPrograms(rows) {
-		notes = append(notes, "Warning: "+difference)
+		notes = append(notes, "warning: "+difference)
 	}
 	if len(notes) > 0 {
 		fmt.Fprintln(w)

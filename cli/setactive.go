@@ -74,7 +74,7 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	}
 	fmt.Fprintf(out(c), "%s is the active node (%d ms)\n", target, time.Since(began).Milliseconds())
 	if r, err := m.peers.Report(ctx, view.Nodes[target]); err == nil && r.Warning != "" {
-		fmt.Fprintf(out(c), "Warning for %s: %s.\n", target, cluster.OneLine(r.Warning))
+		printWarnings(out(c), target+": "+r.Warning)
 	}
 	if p := view.Options("").Get("preferred_primary"); p != "" && p != target && !view.Paused() {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
@@ -88,7 +88,7 @@ func archiveWarning(s backups.State, target string) string {
 	if s.Since.IsZero() || s.Archive.Problem == "" {
 		return ""
 	}
-	return "Warning: archiving of WAL fails. If " + target + " has joined, or was cloned or rewound, " +
+	return "warning: archiving of WAL fails. If " + target + " has joined, or was cloned or rewound, " +
 		"since that began, it may lack older WAL.\n" +
 		"To avoid a gap in the archive, a manager that has kept its database must be active when the repository returns.\n"
 }
