@@ -173,8 +173,12 @@ func printDivergence(w io.Writer, h heldExport) {
 	fmt.Fprintf(w, "divergence    %s, held by %s\n", printable(h.ID), h.HeldBy)
 	node := printable(h.Node)
 	fmt.Fprintf(w, "written by    %s in epoch %d, on timeline %d after %s\n", node, h.Epoch, h.Timeline, h.Fork)
-	fmt.Fprintf(w, "committed     %s that changed data, from %s to %s\n",
-		cluster.Plural(h.Transactions, "transaction"), formatTime(h.First), formatTime(h.Last))
+	if h.Transactions > 0 {
+		fmt.Fprintf(w, "committed     %s that changed data, from %s to %s\n",
+			cluster.Plural(h.Transactions, "transaction"), formatTime(h.First), formatTime(h.Last))
+	} else if h.Complete { // otherwise the WAL may not have been read
+		fmt.Fprintln(w, "committed     no transaction that changed data")
+	}
 	if !h.Complete {
 		fmt.Fprintf(w, "NOT COMPLETE  %s; the whole data directory is in %s on %s\n",
 			cluster.OneLine(strings.Join(h.Missing, "; ")), printable(h.Physical), h.HeldBy)
@@ -341,7 +345,7 @@ func printReport(w io.Writer, r divergence.Report) {
 	conflicts := cluster.Plural(len(r.Conflicts), "conflict")
 	if r.Committed {
 		fmt.Fprintf(w, "%d applied, %s\n", r.Applied, conflicts)
-		if len(r.Conflicts) == 0 { // otherwise the export has rows that are nowhere else
+		if len(r.Conflicts) == 0 && r.Applied+r.Before > 0 { // the rows of a conflict are nowhere else
 			fmt.Fprintln(w, "The export raises an alarm until you delete its folder; 'understudy doctor' says where.")
 		}
 		return

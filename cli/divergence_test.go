@@ -48,3 +48,16 @@ func TestApplyCountsOneConflict(t *testing.T) {
 		}
 	}
 }
+
+func TestAnExportWithoutTransactions(t *testing.T) {
+	var empty, unread strings.Builder
+	printDivergence(&empty, heldExport{Summary: divergence.Summary{Complete: true}})
+	printReport(&empty, divergence.Report{Committed: true})
+	if text := empty.String(); strings.Contains(text, "from - to -") || strings.Contains(text, "alarm") {
+		t.Errorf("an empty export:\n%s", text)
+	}
+	printDivergence(&unread, heldExport{Summary: divergence.Summary{Missing: []string{"nothing could be read"}}})
+	if strings.Contains(unread.String(), "committed") {
+		t.Errorf("a directory that was set aside:\n%s", &unread)
+	}
+}

@@ -230,7 +230,7 @@ func (v *vitals) keptWrites() (ids []string) {
 		return v.last.KeptWrites
 	}
 	for _, e := range exports {
-		if e.Changes > 0 || !e.Complete {
+		if e.NeedsReview() {
 			ids = append(ids, e.ID)
 		}
 	}

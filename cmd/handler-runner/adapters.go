@@ -201,8 +201,7 @@ func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN,
 	}
 	if s.ID != "" {
 		s.Files = nil // too many for an event
-		p.journal.Write(cluster.EventDivergence, epoch,
-			fmt.Sprintf("%s saved the writes that only it had: 'understudy divergence show %s'", p.self.Name, s.ID), s)
+		p.journal.Write(cluster.EventDivergence, epoch, s.Announcement(), s)
 	}
 	return err
 }

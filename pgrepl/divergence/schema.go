@@ -1,6 +1,7 @@
 package divergence
 
 import (
+	"fmt"
 	"regexp"
 	"slices"
 )
@@ -34,4 +35,23 @@ func (s Summary) partialTransactions() map[uint32]bool {
 		}
 	}
 	return partial
+}
+
+// NeedsReview reports whether the cluster may lack something that an operator wants back.
+func (s Summary) NeedsReview() bool {
+	return s.Changes > 0 || !s.Complete || slices.ContainsFunc(s.Schema, Schema.isLasting)
+}
+
+// Announcement says in one line what the export holds.
+func (s Summary) Announcement() string {
+	what := "found no rows to export"
+	switch {
+	case !s.Complete:
+		what = "could not export all the writes that only it had, and keeps them in a data directory"
+	case s.Changes > 0:
+		what = "saved the writes that only it had"
+	case s.NeedsReview():
+		what = "found only changes of the schema, which it lists but cannot export"
+	}
+	return fmt.Sprintf("%s %s: 'understudy divergence show %s'", s.Node, what, s.ID)
 }
