@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -76,10 +77,19 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	if r, err := m.peers.Report(ctx, view.Nodes[target]); err == nil && r.Warning != "" {
 		printWarnings(out(c), target+": "+r.Warning)
 	}
-	if p := view.Options("").Get("preferred_primary"); p != "" && p != target && !view.Paused() {
+	if p := failbackTarget(view); p != "" && p != target {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
 	}
 	return nil
+}
+
+// failbackTarget returns the preferred primary if it can become active by itself, or "".
+func failbackTarget(view cluster.View) string {
+	name := view.Options("").Get("preferred_primary")
+	if view.Paused() || !slices.Contains(view.Managers(), name) || view.Options(name).Bool("no_failover") {
+		return ""
+	}
+	return name
 }
 
 // archiveWarning returns the lines that warn of a hand-over while archiving fails, or "". Only the

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 )
 
@@ -17,6 +18,19 @@ func TestHandOverWarnsWhileArchivingFails(t *testing.T) {
 	for name, s := range map[string]backups.State{"archiving works": {Since: on}, "backups are off": {Archive: failing}} {
 		if got := archiveWarning(s, "beta"); got != "" {
 			t.Errorf("%s: got %q", name, got)
+		}
+	}
+}
+
+func TestNoFailbackIsPromisedToANodeThatCannotBeActive(t *testing.T) {
+	view := cluster.View{Nodes: map[string]cluster.Node{
+		"alpha": {Name: "alpha", Kind: cluster.Manager},
+		"beta":  {Name: "beta", Kind: cluster.Manager, Options: cluster.Options{"no_failover": "true"}},
+	}}
+	for preferred, want := range map[string]string{"alpha": "alpha", "beta": "", "removed": "", "": ""} {
+		view.Info = &cluster.Info{Options: cluster.Options{"preferred_primary": preferred}}
+		if got := failbackTarget(view); got != want {
+			t.Errorf("%q is preferred: got %q, want %q", preferred, got, want)
 		}
 	}
 }
