@@ -204,14 +204,15 @@ func lsnOrZero(text string) wal.LSN {
 	return lsn
 }
 
-// Ping opens and closes a TCP connection to the server's port on the node's address.
+// Ping opens and closes a TCP connection to the server's port on the node's address. It also fails
+// if another user has that port.
 func (m *Monitor) Ping(ctx context.Context) error {
 	var d net.Dialer
 	c, err := d.DialContext(ctx, "tcp", m.hostPort())
 	if err != nil {
 		return fmt.Errorf("connect to the port of postgresql: %w", err)
 	}
-	return c.Close()
+	return errors.Join(c.Close(), m.checkListener())
 }
 
 // Query checks that the server answers an empty select, and that it has admitted a new session

@@ -23,6 +23,7 @@
 //	observe.go     the Monitor; control.go reads the control data and the timeline history
 //	probe.go       the storage check's write; logins.go notices a server that admits no session
 //	               compatibility.go finds other collation versions and missing extensions
+//	               listener.go notices another user's program on the server's port
 //	standby.go     follows, detaches and promotes; slots.go keeps the replication slots
 //	walroom.go     drops unused slots before they fill the disk
 //	stall.go       a standby that cannot finish its start; damaged.go one with damaged WAL

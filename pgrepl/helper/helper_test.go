@@ -375,6 +375,29 @@ func testMissedAddress(t *testing.T, address, entry string) {
 	}
 }
 
+// Any local user can take the port while the server restarts. Clients would then reach that user.
+func TestPortCheckNoticesAnotherUsersListener(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root runs PostgreSQL as another user")
+	}
+	const address, loopback = "127.10.7.13", "127.10.7.14"
+	a := newRig(t, pgtest.NewCA(t), "node-a", address)
+	a.Address = loopback // where Start waits for the server
+	must(t, os.WriteFile(filepath.Join(filepath.Dir(a.ConfigFile), "conf.d/zz.conf"),
+		[]byte("listen_addresses = '"+loopback+","+address+"'\n"), 0o644))
+	taken, err := net.Listen("tcp", net.JoinHostPort(address, strconv.Itoa(a.Port)))
+	must(t, err)
+	defer taken.Close()
+	a.boot(t)
+	if err := a.direct.Monitor.Ping(t.Context()); err == nil || !strings.Contains(err.Error(), "UID 0") {
+		t.Errorf("root has the port, and the check says: %v", err)
+	}
+	must(t, taken.Close())
+	a.Stop(t)
+	a.Start(t)
+	must(t, a.direct.Monitor.Ping(t.Context()))
+}
+
 // Without the folder, a former active node can neither export its writes nor rejoin.
 func TestReportsAnUnusableFolderForExports(t *testing.T) {
 	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.9")

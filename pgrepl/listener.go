@@ -1,0 +1,70 @@
+package pgrepl
+
+import (
+	"bufio"
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"net/netip"
+	"os"
+	"strconv"
+	"strings"
+)
+
+// checkListener fails if another user listens on the server's port. Any local user can take that
+// port while the server restarts, and PostgreSQL then only logs a warning. A failure ends the lease,
+// so an unknown owner passes.
+func (m *Monitor) checkListener() error {
+	at, err := netip.ParseAddrPort(m.hostPort())
+	if err != nil {
+		return nil
+	}
+	tables := []string{"tcp6"} // a socket for IPv6 can also accept IPv4
+	if at.Addr().Is4() {
+		tables = []string{"tcp", "tcp6"}
+	}
+	for _, table := range tables {
+		switch uid, found := listenerUID("/proc/self/net/"+table, at); {
+		case found && uid != m.data.user.UID:
+			return fmt.Errorf("another user (UID %d) listens on %s; stop that program", uid, at)
+		case found:
+			return nil
+		}
+	}
+	return nil
+}
+
+// listenerUID returns the owner of the socket in a table of /proc that listens on an address.
+// procfs would also read all connections, which follow the listeners.
+func listenerUID(table string, at netip.AddrPort) (uid int, found bool) {
+	const local, state, owner, listening = 1, 3, 7, "0A"
+	f, err := os.Open(table)
+	if err != nil {
+		return 0, false
+	}
+	defer f.Close()
+	lines := bufio.NewScanner(f)
+	for lines.Scan(); lines.Scan(); { // the first line is the heading
+		fields := strings.Fields(lines.Text())
+		if len(fields) <= owner || fields[state] != listening {
+			break
+		}
+		address, hasPort := strings.CutSuffix(fields[local], fmt.Sprintf(":%04X", at.Port()))
+		ip := procAddress(address)
+		if hasPort && (ip == at.Addr() || ip.IsUnspecified() && (ip.Is6() || at.Addr().Is4())) {
+			uid, err := strconv.Atoi(fields[owner])
+			return uid, err == nil
+		}
+	}
+	return 0, false
+}
+
+// procAddress parses an address that /proc prints as words of 32 bits. It is zero if invalid.
+func procAddress(text string) netip.Addr {
+	raw, _ := hex.DecodeString(text)
+	for i := 0; i+4 <= len(raw); i += 4 {
+		binary.NativeEndian.PutUint32(raw[i:], binary.BigEndian.Uint32(raw[i:]))
+	}
+	ip, _ := netip.AddrFromSlice(raw)
+	return ip.Unmap()
+}
