@@ -14,6 +14,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -153,6 +154,14 @@ type table struct {
 	Size      int64
 }
 
+// key returns the table's name in a form that survives JSON, whatever the database's encoding.
+func (t table) key() string {
+	if utf8.ValidString(t.Name) {
+		return t.Name
+	}
+	return strconv.Quote(t.Name)
+}
+
 // sumTables reads tables in the open transaction of c, while their size fits into budget, if
 // there is one. A table that has hit lock_timeout gets the checksum backups.Locked.
 func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]backups.TableChecksum, error) {
@@ -177,7 +186,7 @@ func sumTables(ctx context.Context, c *pgx.Conn, budget *int64) (map[string]back
 			return nil, fmt.Errorf("table %s: %w", t.Name, err)
 		}
 		if unchanged {
-			sums[t.Name] = sum
+			sums[t.key()] = sum
 		}
 		if _, err := c.Exec(ctx, "rollback to before_table"); err != nil { // releases the table's lock
 			return nil, err

@@ -2,6 +2,7 @@ package pgrepl_test
 
 import (
 	"bytes"
+	"encoding/json"
 	"maps"
 	"slices"
 	"strings"
@@ -10,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -42,6 +44,26 @@ func TestExportRunsNoCodeOfTheApplication(t *testing.T) {
 	sum := n.export(t, fork, t.TempDir())
 	if want := []divergence.Sequence{{Database: "postgres", Schema: "public", Name: "¥", Last: 7}}; !slices.Equal(sum.Sequences, want) {
 		t.Errorf("got %v, want %v", sum.Sequences, want)
+	}
+}
+
+// A drill gets the checksums as JSON, which replaces all bytes that are not UTF-8.
+func TestChecksumsOfNamesInOtherEncodings(t *testing.T) {
+	t.Parallel()
+	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.182")
+	n.sql(t, "create database latin1 template template0 locale 'C' encoding latin1")
+	n.sqlIn(t, "latin1", "create table \"b\xe4r\" as select 1; create table \"b\xf6r\" as select 2")
+	all, err := n.Backups.Checksums(ctxOf(t))
+	must(t, err)
+	text, err := json.Marshal(all)
+	must(t, err)
+	var sent []backups.Checksums
+	must(t, json.Unmarshal(text, &sent))
+	for i, want := range all {
+		must(t, sent[i].Compare(want.Tables))
+		if len(sent[i].Tables) != len(want.Tables) {
+			t.Errorf("got %v, want %v", sent[i].Tables, want.Tables)
+		}
 	}
 }
 
