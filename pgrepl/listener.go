@@ -44,6 +44,7 @@ func listenerUID(table string, at netip.AddrPort) (uid int, found bool) {
 	}
 	defer f.Close()
 	lines := bufio.NewScanner(f)
+	lines.Buffer(nil, 512) // for a longer read, the kernel would search its whole table of connections
 	for lines.Scan(); lines.Scan(); { // the first line is the heading
 		fields := strings.Fields(lines.Text())
 		if len(fields) <= owner || fields[state] != listening {
