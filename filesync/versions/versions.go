@@ -13,7 +13,6 @@ import (
 	"os"
 	"path"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -83,8 +82,8 @@ func (s *Store) Keep(folder *tree.Dir, name, origin string, replaced time.Time) 
 	defer s.pruning.RUnlock()
 	now := time.Now()
 	to := id(origin, name, now)
-	if delay := now.Sub(replaced); !replaced.IsZero() && delay >= time.Second {
-		to += "+" + strconv.FormatInt(int64(delay/time.Second), 10)
+	if delay := now.Sub(replaced); !replaced.IsZero() && delay >= time.Millisecond {
+		to += fmt.Sprintf("+%.10s", fmt.Sprintf("%d.%03d", delay/time.Second, delay.Milliseconds()%1000)) // see maxBase
 	}
 	if err := s.copy(folder, name, to, origin != Touched); err != nil {
 		return "", fmt.Errorf("keep the previous version: %w", err)

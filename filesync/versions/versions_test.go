@@ -26,6 +26,29 @@ func TestIDs(t *testing.T) {
 	}
 }
 
+// A restore to a time just after a change must not take the version for the content of that time.
+func TestAVersionIsDatedToTheMillisecond(t *testing.T) {
+	name := strings.Repeat("x", maxBase)
+	dir := t.TempDir()
+	folder, err := tree.Open(dir)
+	if err = errors.Join(err, os.WriteFile(filepath.Join(dir, name), nil, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	defer folder.Close()
+	const year = 365 * 24 * time.Hour
+	for delay, limit := range map[time.Duration]time.Duration{
+		50 * time.Millisecond: time.Millisecond, 1900 * time.Millisecond: time.Millisecond,
+		year / 2: time.Second, 5 * year: time.Second, 50 * year: time.Second,
+	} {
+		replaced := time.Now().Add(-delay)
+		id, err := (&Store{Dir: filepath.Join(dir, "versions"), Trusted: dir}).Keep(folder, name, Replaced, replaced)
+		v, ok := parse(id)
+		if late := v.Kept.Add(-v.Delay).Sub(replaced.Round(0)); err != nil || !ok || late.Abs() > limit+limit/10 {
+			t.Errorf("replaced %s ago: dated %s too late; %v", delay, late, err)
+		}
+	}
+}
+
 func TestPrune(t *testing.T) {
 	dir := t.TempDir()
 	s, now := &Store{Dir: dir, Trusted: dir}, time.Now()
