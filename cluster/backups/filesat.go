@@ -29,6 +29,10 @@ func (l Listing) isChangedDir(f cluster.FileVersion) bool {
 // standby that replaces a file late.
 const scanTime = time.Hour
 
+// usualLag is how long a busy standby may take to get a file. It dates the version that this file
+// replaces too late, if it has got that one late too.
+const usualLag = time.Minute
+
 // FilesAt returns the files at a time, and the names that are in doubt, both sorted by path. It
 // gets the listings before and after that time.
 //
@@ -214,6 +218,8 @@ type content struct {
 	hadArrived        bool      // it came between the listing before and the time
 	byCtime           bool      // a ctime shows that, not only an mtime
 	mayHaveMoved      bool      // it may have had another name at the time
+	mayBeLater        bool      // the listing before has it, but it seems to have replaced a file after the time
+	wasMovedLater     bool      // it is also too old for a standby's lag to explain that
 	predatesBefore    bool      // it is a version, and older than the content of the listing before
 	wasUpdated        bool      // a node that keeps it replaced the name between that listing and the time
 	gone              bool      // a node had replaced it by the time
@@ -290,6 +296,9 @@ func contentsOf(at time.Time, before, after Listing, versions Versions) map[clus
 			if c.replacedLater.IsZero() || v.Replaced.Before(c.replacedLater) {
 				c.replacedLater = v.Replaced
 			}
+			if f := earlier[v.Path]; isReplacedBy(v, f, at) && note(f) != c {
+				note(f).mayBeLater, note(f).wasMovedLater = true, at.Sub(f.Written) > usualLag
+			}
 		}
 	}
 	return known
@@ -303,6 +312,12 @@ func arrived(f cluster.FileVersion) time.Time { return cmp.Or(f.Changed, f.Writt
 // file had its name by a time.
 func predates(v, listed cluster.FileVersion, at time.Time) bool {
 	return !listed.Mode.IsDir() && v.Written.Before(arrived(listed)) && !arrived(listed).After(at)
+}
+
+// isReplacedBy reports whether a listed file got its name after a time, and took the place of a
+// version then. The two times come from different nodes, so they may differ a little.
+func isReplacedBy(v, listed cluster.FileVersion, at time.Time) bool {
+	return listed.Mode.IsRegular() && listed.Changed.After(at) && v.Replaced.Sub(listed.Changed) < syncTime
 }
 
 // mayHaveMoved reports whether a directory above a name may have been renamed after a time. That
@@ -352,7 +367,7 @@ func (c *content) rank() int {
 		return 5
 	case c.gone && !c.replacedLater.IsZero():
 		return 4
-	case c.inAfter && !c.gone && (c.inBefore || c.byCtime):
+	case c.inAfter && !c.gone && (c.inBefore && !c.wasMovedLater || c.byCtime):
 		return 0
 	case c.mayBeOutdated():
 		return 3
@@ -364,7 +379,7 @@ func (c *content) rank() int {
 
 // isCertain reports whether only the chosen content is known from both before and after the time.
 func isCertain(chosen *content, all []*content) bool {
-	if chosen.isLater && !chosen.Changed.IsZero() { // the backup before may have read it after the time
+	if chosen.mayBeLater || chosen.isLater && !chosen.Changed.IsZero() { // the backup before may have read it after the time
 		return false
 	}
 	onlyByMtime := !chosen.inBefore && !chosen.byCtime && !chosen.wasUpdated

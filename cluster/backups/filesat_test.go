@@ -202,6 +202,27 @@ func TestFilesAtAConsistentPoint(t *testing.T) {
 	}
 }
 
+// The application replaces a file by mv, before the backup has read it. That preserves the mtime.
+func TestAFileThatIsMovedOverAnotherDuringTheBackup(t *testing.T) {
+	for name, c := range map[string]struct {
+		saved, version cluster.FileVersion
+		want           string
+	}{
+		"moved after the time":   {changed(file("/f/a", 5, 0), 12), file("/f/a", 1, 11), "/f/a@1[/f/a]"},
+		"or a standby was late":  {changed(file("/f/a", 10, 0), 12), file("/f/a", 9, 11), "/f/a@10[/f/a]"},
+		"moved before the time":  {changed(file("/f/a", 5, 0), 12), file("/f/a", 1, 9), "/f/a@5[]"},
+		"a standby was off":      {changed(file("/f/a", 5, 0), 12), file("/f/a", 1, 20), "/f/a@5[]"},
+		"rewritten as it was":    {changed(file("/f/a", 5, 0), 12), file("/f/a", 5, 11), "/f/a@5[]"},
+		"read before it changed": {changed(file("/f/a", 5, 0), 5), file("/f/a", 5, 11), "/f/a@5[]"},
+	} {
+		l := Listing{At: minute(10), Files: []cluster.FileVersion{c.saved}}
+		chosen, inDoubt := FilesAt(minute(10), l, l, Versions{[]cluster.FileVersion{c.version}, []cluster.FilePath{"/f"}, true})
+		if got := fmt.Sprint(describe(chosen), inDoubt); got != c.want {
+			t.Errorf("%s: got %s, want %s", name, got, c.want)
+		}
+	}
+}
+
 func TestDiff(t *testing.T) {
 	owned := func(f cluster.FileVersion, user string, uid int) cluster.FileVersion {
 		f.Owner = &cluster.FileOwner{User: user, UID: uid}
