@@ -94,6 +94,7 @@ func Alarms(s Snapshot) []Alarm {
 		j.alarms = append(j.alarms, a)
 	}
 	j.cluster()
+	j.logins()
 	j.clocks()
 	for _, n := range s.Nodes {
 		if !n.Online {

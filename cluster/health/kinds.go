@@ -27,6 +27,7 @@ const (
 	NoActive    Kind = "no-active"
 	CutOff      Kind = "cut-off"
 	NoConsul    Kind = "no-consul"
+	Logins      Kind = "logins"
 	Unprotected Kind = "unprotected"
 	Offline     Kind = "offline"
 	Replication Kind = "replication"
@@ -72,6 +73,7 @@ func Kinds() []Rule {
 		{NoActive, 10 * time.Second, "a node is active"},
 		{CutOff, 3 * time.Second, "this node is in the majority"}, // by then it is known who serves
 		{NoConsul, 15 * time.Second, "Consul has a leader"},
+		{Logins, 15 * time.Second, "no lock keeps new sessions out"},
 		{Unprotected, 5 * time.Second, "a standby has the commits"},
 		{Offline, 5 * time.Second, "every member answers"},
 		{Replication, 15 * time.Second, "the standbys stream and keep up"},

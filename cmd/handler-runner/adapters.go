@@ -45,9 +45,10 @@ type adapters struct {
 	address addressClaims
 
 	// current is a copy of host with the newest options and members. reconfigure replaces it.
-	current  atomic.Pointer[node.Host]
-	settings atomic.Pointer[cluster.SettingsReport]
-	rules    atomic.Pointer[cluster.RulesReport]
+	current    atomic.Pointer[node.Host]
+	settings   atomic.Pointer[cluster.SettingsReport]
+	rules      atomic.Pointer[cluster.RulesReport]
+	loginsWait atomic.Bool
 
 	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
 	changingCerts sync.Mutex

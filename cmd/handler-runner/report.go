@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/handlerrunner"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 // reporter adds to a node's report what the Handler does not know.
@@ -23,7 +24,7 @@ func (n reporter) Report(ctx context.Context) cluster.Report {
 
 func (a *adapters) completeReport(r cluster.Report) cluster.Report {
 	r.Clock, r.Vitals = time.Now(), a.host.Vitals()
-	r.WatcherDown = a.host.Verdict().At.IsZero()
+	r.WatcherDown, r.LoginsWait = a.host.Verdict().At.IsZero(), a.loginsWait.Load()
 	if settings := a.settings.Load(); settings != nil {
 		r.Settings = *settings
 	}
@@ -33,4 +34,18 @@ func (a *adapters) completeReport(r cluster.Report) cluster.Report {
 		r.StateReadOnly, r.NotReady = true, cmp.Or(r.NotReady, "it cannot write to /var/lib/understudy")
 	}
 	return r
+}
+
+// loginsPeriod is shorter than the hold of the alarm, so one brief lock raises none.
+const loginsPeriod = 10 * time.Second
+
+// watchLogins keeps the report on waiting logins fresh.
+func (a *adapters) watchLogins(ctx context.Context) error {
+	for wait.Sleep(ctx, loginsPeriod) == nil {
+		try, cancel := context.WithTimeout(ctx, loginsPeriod)
+		waits, _ := a.pg.LoginsWait(try) // the storage check reports a helper that does not answer
+		cancel()
+		a.loginsWait.Store(waits)
+	}
+	return nil
 }

@@ -49,6 +49,7 @@ func TestTrio(t *testing.T) {
 		{"set-active refuses", setActiveRefuses},
 		{"set-active under writes", setActive},
 		{"a drill", drills},
+		{"logins wait for a lock", loginsWait},
 		{"a daemon dies", daemonsDie},
 		{"files", filesReplicate},
 		{"PostgreSQL dies on the active node", postgresDies},
