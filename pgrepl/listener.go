@@ -19,7 +19,7 @@ func (m *Monitor) checkListener() error {
 	if err != nil {
 		return nil
 	}
-	tables := []string{"tcp6"} // a socket for IPv6 can also accept IPv4
+	tables := []string{"tcp6"} // a socket for IPv6 can have a mapped IPv4 address
 	if at.Addr().Is4() {
 		tables = []string{"tcp", "tcp6"}
 	}
@@ -34,8 +34,11 @@ func (m *Monitor) checkListener() error {
 	return nil
 }
 
-// listenerUID returns the owner of the socket in a table of /proc that listens on an address.
-// procfs would also read all connections, which follow the listeners.
+// maxListeners bounds the search. Any local user can add listeners, and must not make the check late.
+const maxListeners = 1000
+
+// listenerUID returns the owner of the socket in a table of /proc that listens on an address. No
+// other socket can then listen there. procfs would also read all connections, which follow.
 func listenerUID(table string, at netip.AddrPort) (uid int, found bool) {
 	const local, state, owner, listening = 1, 3, 7, "0A"
 	f, err := os.Open(table)
@@ -45,14 +48,15 @@ func listenerUID(table string, at netip.AddrPort) (uid int, found bool) {
 	defer f.Close()
 	lines := bufio.NewScanner(f)
 	lines.Buffer(nil, 512) // for a longer read, the kernel would search its whole table of connections
-	for lines.Scan(); lines.Scan(); { // the first line is the heading
+	lines.Scan()           // the heading
+	for n := 0; n < maxListeners && lines.Scan(); n++ {
 		fields := strings.Fields(lines.Text())
 		if len(fields) <= owner || fields[state] != listening {
 			break
 		}
 		address, hasPort := strings.CutSuffix(fields[local], fmt.Sprintf(":%04X", at.Port()))
 		ip := procAddress(address)
-		if hasPort && (ip == at.Addr() || ip.IsUnspecified() && (ip.Is6() || at.Addr().Is4())) {
+		if hasPort && (ip == at.Addr() || ip.IsUnspecified() && ip.Is4() == at.Addr().Is4()) {
 			uid, err := strconv.Atoi(fields[owner])
 			return uid, err == nil
 		}
