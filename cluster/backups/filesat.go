@@ -29,8 +29,8 @@ func (l Listing) isChangedDir(f cluster.FileVersion) bool {
 // standby that replaces a file late.
 const scanTime = time.Hour
 
-// usualLag is how long a busy standby may take to get a file. It dates the version that this file
-// replaces too late, if it has got that one late too.
+// usualLag is how long a busy standby may take to get a file. For a newer file, a late version may
+// only show that lag.
 const usualLag = time.Minute
 
 // FilesAt returns the files at a time, and the names that are in doubt, both sorted by path. It

@@ -83,7 +83,7 @@ func Kinds() []Rule {
 		{FilesHeld, 5 * time.Second, "no removal, conflict or warning about files waits for you"},
 		{KeptWrites, 0, "no diverged writes wait for your review"},
 		{Config, time.Minute, "every node has the configuration and PostgreSQL's settings"},
-		{Disk, 5 * time.Second, "the disks have room, and no node has lost its state or cannot write it"},
+		{Disk, 5 * time.Second, "the disks have room, and every node has its state and can write it"},
 		{Certificate, 0, "the certificates last for another month"},
 		{Clock, 10 * time.Second, "the clocks agree"},
 		{Daemon, 30 * time.Second, "Consul, consul-watcher, check-runner and the monitor run on every node"},

@@ -1,6 +1,7 @@
 // Package versions keeps what syncing replaces or removes in a folder, so that it can be restored.
 // A version of NAME is the plain file ORIGIN/NAME~TIME, with its owner, mode and time. TIME is when
-// this node kept it. The suffix +SECONDS says how long before that the active node had replaced it.
+// this node kept it. The suffix +SECONDS, such as +1.250, says how long before that the active node
+// had replaced it.
 package versions
 
 import (
