@@ -46,7 +46,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	defer cancel()
 	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force"), Untrusted: c.Bool("rotate-keys")}
 	m.warnOfUnmerged(c, view, name)
-	if warning := r.MinorityWarning(ctx, view, name); warning != "" {
+	for _, warning := range r.Warnings(ctx, view, name) {
 		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
 	}
 	p := newProgress(c)

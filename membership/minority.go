@@ -3,6 +3,7 @@ package membership
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/handlerrunner"
@@ -14,24 +15,29 @@ import (
 
 const seeSaveWrites = `see "Save the writes of a minority" in docs/guides/remove.md`
 
-// MinorityWarning returns a warning if a member may have the only copy of a minority's writes, or
-// else "".
-func (r Removal) MinorityWarning(ctx context.Context, view cluster.View, name string) string {
+// Warnings returns a warning for each kind of writes that only a member may have: those of a
+// minority, and those in its exports.
+func (r Removal) Warnings(ctx context.Context, view cluster.View, name string) (warnings []string) {
 	n := view.Nodes[name]
 	if n.Kind != cluster.Manager {
-		return ""
+		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
-	switch report, err := r.Peers.Report(ctx, n); {
+	report, err := r.Peers.Report(ctx, n)
+	switch {
 	case err != nil && view.MayServeMinority(name):
-		return fmt.Sprintf("%s does not answer. If it runs and is cut off, it may accept writes as a minority. "+
-			"A removed node does not export those; %s", name, seeSaveWrites)
-	case report.Partition != nil && report.Partition.Active == name:
-		return fmt.Sprintf("%s served a minority and has not rejoined, so it may have the only copy of those writes. "+
-			"A removed node does not export them; %s", name, seeSaveWrites)
+		warnings = append(warnings, fmt.Sprintf("%s does not answer. If it runs and is cut off, it may accept writes as a minority. "+
+			"A removed node does not export those; %s", name, seeSaveWrites))
+	case report.Partition.ServedBy() == name:
+		warnings = append(warnings, fmt.Sprintf("%s served a minority and has not rejoined, so it may have the only copy of those writes. "+
+			"A removed node does not export them; %s", name, seeSaveWrites))
 	}
-	return ""
+	if ids := report.Vitals.KeptWrites; len(ids) > 0 {
+		warnings = append(warnings, fmt.Sprintf("%s keeps writes that the cluster does not have: %s. The removal clears that alarm. "+
+			`Copy them to a manager before you wipe the host; see "Save the exports of a node" in docs/guides/remove.md`, name, strings.Join(ids, ", ")))
+	}
+	return warnings
 }
 
 // checkNoMinorityWrites fails if this host's database may have the only copy of a minority's

@@ -7,6 +7,7 @@ import (
 	"math"
 	"net"
 	"net/http/httptest"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -131,7 +132,7 @@ func TestRemovalWarnsOfMinority(t *testing.T) {
 	} {
 		n.Kind, n.Options = c.kind, c.options
 		view := cluster.View{Nodes: map[string]cluster.Node{n.Name: n}}
-		if got := r.MinorityWarning(t.Context(), view, n.Name); (got != "") != c.warns {
+		if got := r.Warnings(t.Context(), view, n.Name); (len(got) > 0) != c.warns {
 			t.Errorf("%+v: the warning is %q", c, got)
 		}
 	}
@@ -156,8 +157,21 @@ func TestRemovalWarnsOfMinorityWrites(t *testing.T) {
 	} {
 		r, n, _ := servedRemoval(t, api.Backend{Node: reportingNode{report: cluster.Report{Partition: c.partition}}})
 		view := cluster.View{Nodes: map[string]cluster.Node{n.Name: n}}
-		if got := r.MinorityWarning(t.Context(), view, n.Name); (got != "") != c.warns {
+		if got := r.Warnings(t.Context(), view, n.Name); (len(got) > 0) != c.warns {
 			t.Errorf("%s: the warning is %q", name, got)
+		}
+	}
+}
+
+// The removal clears the alarm kept-writes, and no command reads the exports of a removed node.
+func TestRemovalWarnsOfExports(t *testing.T) {
+	const id = "20261121T081500Z-n2-epoch5"
+	for _, partition := range []*cluster.Partition{nil, {Active: "n2"}} {
+		report := cluster.Report{Partition: partition, Vitals: cluster.Vitals{KeptWrites: []string{id}}}
+		r, n, _ := servedRemoval(t, api.Backend{Node: reportingNode{report: report}})
+		view := cluster.View{Nodes: map[string]cluster.Node{n.Name: n}}
+		if got := r.Warnings(t.Context(), view, n.Name); !strings.Contains(strings.Join(got, " "), id) {
+			t.Errorf("with the partition %v, the warning is %q", partition, got)
 		}
 	}
 }
