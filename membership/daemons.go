@@ -7,11 +7,13 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sync"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/packaging"
+	"github.com/understudy-ha/understudy/services"
 )
 
 const (
@@ -127,6 +129,23 @@ func startDaemons(ctx context.Context, h *node.Host) error {
 		}
 	}
 	return nil
+}
+
+// stopLeaderUnits stops them all at once, so that none restarts and starts another one again.
+// handler-runner starts them when this node is active.
+func stopLeaderUnits(ctx context.Context, h *node.Host) error {
+	units, leader := h.Units(), h.Config.Services.Leader
+	errs := make([]error, len(leader))
+	var all sync.WaitGroup
+	for i, u := range leader {
+		all.Go(func() {
+			if err := units.Stop(ctx, u); !errors.Is(err, services.ErrUnknownUnit) {
+				errs[i] = err
+			}
+		})
+	}
+	all.Wait()
+	return errors.Join(errs...)
 }
 
 // waitForState waits until the report of the local handler-runner satisfies want.

@@ -51,8 +51,12 @@ func (s starting) recordConfig(ctx context.Context) error {
 	return errors.Join(err, configProblems(result.Paths))
 }
 
-// copyConfig installs the active node's configuration, before any unit is started.
+// copyConfig installs the active node's configuration, before any unit is started. A leader unit
+// may run already, because its package has started it. It must not load these files.
 func (j *joining) copyConfig(ctx context.Context) error {
+	if err := stopLeaderUnits(ctx, j.h); err != nil {
+		return err
+	}
 	store, err := openConfig(j.h)
 	if err != nil {
 		return err

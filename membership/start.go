@@ -125,7 +125,12 @@ func (s starting) authority(context.Context) error {
 
 // postgres reconfigures the server to start as a standby and wait for promotion. From then on only
 // the cluster decides which node accepts writes.
+//
+// The leader units stop first, as at a hand-over, because they need not reconnect.
 func (s starting) postgres(ctx context.Context) error {
+	if err := stopLeaderUnits(ctx, s.h); err != nil {
+		return err
+	}
 	pg, err := s.h.Postgres()
 	if err != nil {
 		return err
