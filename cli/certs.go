@@ -151,6 +151,10 @@ func certLine(name string, v *certs.Info, showRenewal bool, now time.Time) []str
 // warnOfCertificate warns if this host's certificate is not valid now. The TLS errors that follow
 // would not explain the cause.
 func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
+	if err := h.CheckOwnCertificate(); err != nil {
+		fmt.Fprintf(w, "Warning: %v.\n", err)
+		return
+	}
 	has, err := h.Certs.Info()
 	if err != nil {
 		return // the code that needs the certificate reports the error

@@ -55,6 +55,11 @@ func TestWarnOfCertificate(t *testing.T) {
 			t.Errorf("%s: %q, want %q", name, got, c.want)
 		}
 	}
+	var output strings.Builder
+	warnOfCertificate(&output, &node.Host{Certs: d, Record: node.Record{Node: cluster.Node{Name: "beta"}}}, time.Now())
+	if !strings.Contains(output.String(), "this host is beta, but has the certificate of alpha") {
+		t.Errorf("another node's certificate: %q", &output)
+	}
 }
 
 func TestCertsShowListsPostgres(t *testing.T) {

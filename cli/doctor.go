@@ -87,6 +87,9 @@ func examine(c *urfave.Context) []finding {
 		if err := checkOwnAddress(h.Record.Node); err != nil { // the daemons fail too, and must not be started on a clone
 			return append(findings, outcome("", err)...)
 		}
+		if err := h.CheckOwnCertificate(); err != nil {
+			return append(findings, outcome("", err)...)
+		}
 		findings = append(findings, outcome("this host's daemons run", checkDaemons(c.Context, h))...)
 		findings = append(findings, checkRunDir(h.Layout.Run)...)
 		findings = append(findings, outcome("systemd does not start the application by itself", membership.CheckUnits(c.Context, h))...)

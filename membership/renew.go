@@ -41,6 +41,9 @@ func (r Renewal) Renew(ctx context.Context) (certs.Info, error) {
 }
 
 func (r Renewal) install(ctx context.Context) error {
+	if err := r.Host.CheckOwnCertificate(); err != nil {
+		return err
+	}
 	n, d := r.Host.Record.Node, r.Host.Certs
 	csr, err := d.Request(n.Name, n.Address)
 	if err != nil {

@@ -3,6 +3,7 @@ package membership
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/understudy-ha/understudy/node"
@@ -27,5 +28,16 @@ func TestUnfinishedRenewalIsRemembered(t *testing.T) {
 	must(t, restart(nil).Use(t.Context()))
 	if restart(nil).IsUnfinished() {
 		t.Error("the renewal is unfinished, although PostgreSQL has its certificate")
+	}
+}
+
+// A copy of another host's /etc/understudy has that node's key and tokens. A new certificate would
+// only hide that.
+func TestAnotherNodesCertificateIsNotRenewed(t *testing.T) {
+	m := newMembers(t)
+	h := &node.Host{Certs: m.dirs["n1"], Record: node.Record{Node: m.nodes["n2"]}}
+	_, err := Renewal{Host: h}.Renew(t.Context())
+	if err == nil || !strings.Contains(err.Error(), "this host is n2, but has the certificate of n1") {
+		t.Errorf("got %v; want a refusal", err)
 	}
 }

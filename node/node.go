@@ -188,6 +188,16 @@ func newUnits(manager string, l config.Layout) Units {
 	return services.NewSystemd()
 }
 
+// CheckOwnCertificate fails if this host certainly has the certificate of another node.
+func (h *Host) CheckOwnCertificate() error {
+	has, _ := h.Certs.Info() // the code that needs the certificate reports an error
+	if name := h.Record.Node.Name; has.Own.Name != "" && has.Own.Name != name {
+		return fmt.Errorf("this host is %s, but has the certificate of %s. Was /etc/understudy copied from there? "+
+			"See \"A host has another node's keys\" in docs/guides/troubleshooting.md", name, has.Own.Name)
+	}
+	return nil
+}
+
 // Peers returns a client for the other members' API.
 func (h *Host) Peers() (*api.Client, error) {
 	conf, err := h.Certs.Clients()
