@@ -152,7 +152,7 @@ func certLine(name string, v *certs.Info, showRenewal bool, now time.Time) []str
 // would not explain the cause.
 func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
 	if err := h.CheckOwnCertificate(); err != nil {
-		fmt.Fprintf(w, "Warning: %v.\n", err)
+		fmt.Fprintf(w, "warning: %v.\n", err)
 		return
 	}
 	has, err := h.Certs.Info()
