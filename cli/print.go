@@ -45,7 +45,7 @@ func copyJSON(w io.Writer, text io.Reader) error {
 	for {
 		r, _, err := from.ReadRune()
 		switch {
-		case err == io.EOF:
+		case errors.Is(err, io.EOF):
 			return to.Flush()
 		case err != nil:
 			return errors.Join(err, to.Flush())
