@@ -275,6 +275,9 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 	case h.Record.Node.Kind != cluster.Manager:
 		return fmt.Errorf("%s is a %s and does not hold the CA's key; remove it, then join it again", h.Record.Node.Name, h.Record.Node.Kind)
 	}
+	if err := h.CheckOwnCertificate(); err != nil {
+		return err
+	}
 	pg, err := h.Postgres()
 	if err != nil {
 		return err

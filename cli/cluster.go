@@ -261,13 +261,17 @@ func withTimeout(c *urfave.Context) (context.Context, context.CancelFunc) {
 
 // withNextStep adds advice to an error of start or join.
 func withNextStep(err error, command string, h *node.Host) error {
+	var meanwhile string
+	if command == "start" && h.Record.HasBegun() && len(h.Config.Services.Leader) > 0 {
+		meanwhile = "\nThe leader units may be stopped. They start when the command has finished."
+	}
 	switch {
 	case errors.Is(err, membership.ErrMember), errors.Is(err, membership.ErrNotEmpty):
 		return err
 	case errors.Is(err, context.Canceled):
-		return fmt.Errorf("interrupted; run 'understudy cluster %s' with the same options to continue", command)
+		return fmt.Errorf("interrupted; run 'understudy cluster %s' with the same options to continue%s", command, meanwhile)
 	case h.Record.HasBegun():
-		return fmt.Errorf("%w\nCompleted steps are kept. Fix the cause and repeat the same command to continue.", err)
+		return fmt.Errorf("%w\nCompleted steps are kept. Fix the cause and repeat the same command to continue.%s", err, meanwhile)
 	}
 	return err
 }

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/registry"
 )
 
@@ -52,5 +53,16 @@ func TestNoActiveNodeInARestore(t *testing.T) {
 	_, err := active(cluster.View{Info: &cluster.Info{Restore: &cluster.Restore{Node: "b", Step: cluster.RestoreDatabase}}})
 	if !errors.Is(err, errNoActive) || strings.Contains(err.Error(), "resume") || !strings.Contains(err.Error(), "'understudy restore --yes' on b") {
 		t.Error(err)
+	}
+}
+
+// An unfinished start has usually stopped the application.
+func TestAnUnfinishedStartNamesTheLeaderUnits(t *testing.T) {
+	h := &node.Host{Record: node.Record{Done: []string{"check", "CA"}}}
+	h.Config.Services.Leader = []string{"worker.service"}
+	for _, cause := range []error{context.Canceled, errors.New("failed")} {
+		if err := withNextStep(cause, "start", h); !strings.Contains(err.Error(), "leader units may be stopped") {
+			t.Errorf("got %q", err)
+		}
 	}
 }
