@@ -8,7 +8,7 @@ func (j *judge) logins() {
 			"new sessions on %s wait for a lock on a system catalog", j.active)
 	}
 	for _, n := range j.Nodes {
-		if j.active == "" && n.Report.LoginsWait {
+		if j.active == "" && !j.IsStale() && n.Kind.HasDatabase() && n.Report.LoginsWait {
 			j.add(Logins, "", Critical, `See "Logins hang on every standby" in docs/guides/troubleshooting.md.`,
 				"new sessions on %s wait for a lock on a system catalog, so it answers no election", n.Name)
 		}

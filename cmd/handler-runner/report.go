@@ -41,11 +41,12 @@ const loginsPeriod = 10 * time.Second
 
 // watchLogins keeps the report on waiting logins fresh.
 func (a *adapters) watchLogins(ctx context.Context) error {
-	for wait.Sleep(ctx, loginsPeriod) == nil {
+	for pause := settingsTick; wait.Sleep(ctx, pause) == nil; pause = loginsPeriod {
 		try, cancel := context.WithTimeout(ctx, loginsPeriod)
-		waits, _ := a.pg.LoginsWait(try) // the storage check reports a helper that does not answer
+		if waits, err := a.pg.LoginsWait(try); err == nil { // the storage check reports a silent helper
+			a.loginsWait.Store(waits)
+		}
 		cancel()
-		a.loginsWait.Store(waits)
 	}
 	return nil
 }
