@@ -20,6 +20,7 @@ import (
 	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/services"
 )
 
@@ -209,12 +210,11 @@ var ErrUsage = errors.New("wrong usage")
 
 // unitOf returns the unit of a component, such as "postgres" or "consul".
 func unitOf(component string) string {
-	switch component {
-	case "postgres":
+	switch ours := "understudy-" + component + ".service"; {
+	case component == "postgres":
 		return PostgresUnit
-	case "address-keeper", "consul", "file-sync", "check-runner", "consul-watcher", "handler-runner",
-		"postgres-helper", "config-helper", "backup-runner", "job-runner", "jobs", "monitor":
-		return "understudy-" + component + ".service"
+	case component == "jobs", slices.Contains(packaging.Daemons(), ours):
+		return ours
 	}
 	return cluster.UnitName(component)
 }

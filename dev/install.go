@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/packaging"
 	"github.com/understudy-ha/understudy/pgrepl"
 )
 
@@ -146,9 +147,11 @@ func FindBinaries(bin string) (Cluster, error) {
 	}
 	c := Cluster{Bin: bin}
 	var missing []error
-	programs := []string{
-		"understudy", "address-keeper", "check-runner", "consul-watcher", "handler-runner", "file-sync",
-		"postgres-helper", "config-helper", "backup-runner", "job-runner", "monitor", "notes",
+	programs := []string{"understudy", "notes"}
+	for _, unit := range packaging.Daemons() {
+		if name := componentOf(unit); name != "consul" { // it may also be on the PATH
+			programs = append(programs, name)
+		}
 	}
 	for _, name := range programs {
 		if _, err := os.Stat(filepath.Join(bin, name)); err != nil {

@@ -95,8 +95,7 @@ func (c *Cluster) boot(n Node) (exited <-chan error, err error) {
 // All is the component that stands for a whole node.
 const All = "all"
 
-// Kill sends SIGKILL to all processes of one component of a node: postgres, consul, file-sync,
-// check-runner, consul-watcher, handler-runner, postgres-helper, config-helper, or a unit. The
+// Kill sends SIGKILL to all processes of one component of a node: postgres, a daemon or a unit. The
 // node's init then restarts the component.
 //
 // With All, Kill ends every process of the node at once and waits until they are gone. Nothing
