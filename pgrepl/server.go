@@ -16,10 +16,12 @@
 //	prepare.go     sets a server up; conf.go has its settings, roles.go its roles
 //	preflight.go   what a server must be like before that; release.go undoes the set-up
 //	reload.go      changes settings; shared.go has those of all managers, limits.go raises limits
+//	socket.go      finds settings that would keep daemons or clients from connecting
 //	overrides.go   finds the operator's settings that override ours
 //	hba.go         who may connect; rules.go keeps the operator's rules, managers.go who replicates
 //	               certificates.go installs the certificates; reauthenticate.go ends old sessions
 //	connect.go     understudy's own sessions; private.go starts a server that only we can reach
+//	               pool.go keeps idle sessions
 //	observe.go     the Monitor; control.go reads the control data and the timeline history
 //	probe.go       the storage check's write; logins.go notices a server that admits no session
 //	               compatibility.go finds other collation versions and missing extensions
@@ -29,14 +31,19 @@
 //	stall.go       a standby that cannot finish its start; damaged.go one with damaged WAL
 //	torn.go        WAL that ends within a record; partialfork.go WAL that ends before a fork
 //	timelines.go   skips timeline numbers, so that two partitions do not use the same one
+//	               lasttimeline.go keeps crash recovery from staying on an earlier timeline
 //	quorum.go      which standbys must confirm a commit
 //	clone.go       copies the primary; rewind.go rewinds, aside.go sets a data directory aside
-//	datadir.go     finds and stops the server's process
+//	datadir.go     finds and stops the server's process; memory.go frees a killed one's memory
+//	links.go       finds linked databases; unreadable.go finds files that PostgreSQL cannot read
+//	               unlogged.go finds UNLOGGED tables
 //	marks.go       the files beside the data directory; starts.go notices an outdated directory
 //	divergence.go  keeps diverged writes, and export.go exports them; divergence/ stores them
+//	               exportrows.go decodes the rows of one database
 //	walscan.go     reads WAL with pg_waldump; committimes.go says when data last changed
 //	files.go       runs programs and writes files as PostgreSQL's user
 //	backups.go     what backups need; recovery.go and scratch.go restore into a scratch server
+//	               switched.go repairs a copy of a switched segment; tablespaces.go guards restores
 //	dump.go        dumps a server as SQL, for a snapshot
 //	archive.go     runs the operator's archive_command before a rewind; backups do not use it
 //	jobs.go        the role and schema of the job queue; drill.go those of a failover drill

@@ -1,5 +1,6 @@
 // Package restic is understudy's adapter for restic 0.14 and later. restic runs as PostgreSQL's
-// user, so that one user owns the whole repository. Capabilities let it at the application's files.
+// user, so that one user owns the whole repository. Capabilities give it access to the
+// application's files.
 //
 // This file runs restic. The commands are in write.go, read.go and restore.go.
 package restic

@@ -1,8 +1,8 @@
 // Package alert decides which alerts are sent, and when.
 //
-// A Ledger records what they were told and what is still to be sent. The sender compares it with
-// the cluster's state, and stores the difference before it sends anything. So a process may die at
-// any point: the next sender finds either the same difference, or the stored incident.
+// A Ledger records what was sent and what is still to be sent. The sender compares it with the
+// cluster's state, and stores the difference before it sends anything. So a process may die at any
+// point: the next sender finds either the same difference, or the stored incident.
 package alert
 
 import (

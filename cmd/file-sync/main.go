@@ -1,4 +1,4 @@
-// Command file-sync keeps the application's folders equal on all members.
+// Command file-sync keeps the application's folders equal on all managers and runners.
 package main
 
 import (

@@ -1,5 +1,4 @@
-// Package folders is what of a synced folder is known without Syncthing: how it is
-// called, and what marks it.
+// Package folders defines the ID and the marker of a synced folder. It does not import Syncthing.
 package folders
 
 import (
@@ -18,12 +17,12 @@ const (
 	TempPrefix = ".syncthing.understudy" // of temporary files, in any directory
 )
 
-// ID names the folder that lies at path under root. It depends on nothing but the way
-// from root to path, so that members with different roots agree on it.
+// ID returns the ID of the folder at path. It depends only on the path relative to root, so members
+// with different roots agree on it.
 func ID(root, path string) (string, error) {
 	rel, err := filepath.Rel(root, path)
 	if err != nil || rel == "." || strings.HasPrefix(rel, "..") {
-		return "", fmt.Errorf("folder %s does not lie under %s", path, root)
+		return "", fmt.Errorf("folder %s is not under %s", path, root)
 	}
 	slug := regexp.MustCompile(`[^a-zA-Z0-9]+`).ReplaceAllString(rel, "-")
 	sum := sha256.Sum256([]byte(rel))
@@ -31,8 +30,7 @@ func ID(root, path string) (string, error) {
 }
 
 // Marker is the file whose presence proves that a folder is available. It lies inside the folder,
-// so it is missing if the folder's file system is not mounted. Syncthing does not touch a folder
-// without its marker, and creates a marker only under its own default name.
+// so it is missing if the folder's file system is not mounted.
 func Marker(id string) string { return filepath.Join(MarkerDir, id) }
 
 // MarkerCommand returns the shell command with which root creates a marker. Unlike touch, cp -n
@@ -54,8 +52,7 @@ func shellWord(path string) string {
 	return "'" + strings.ReplaceAll(path, "'", `'\''`) + "'"
 }
 
-// Forget takes the marker from a folder. What that holds stays. Root calls it, so it follows no
-// link.
+// Forget removes a folder's marker, and keeps its files. Root calls it, so it follows no link.
 func Forget(path, id string) error {
 	path, err := filepath.Abs(path)
 	if err != nil {
@@ -68,7 +65,7 @@ func Forget(path, id string) error {
 	defer root.Close()
 	marker := strings.TrimPrefix(filepath.Join(path, Marker(id)), "/")
 	if err := root.Remove(marker); err != nil && !tree.IsMissing(err) {
-		return fmt.Errorf("take the marker out of %s: %w", path, err)
+		return fmt.Errorf("remove the marker of %s: %w", path, err)
 	}
 	_ = root.Remove(filepath.Dir(marker)) // a marker of somebody else may be in it
 	return nil

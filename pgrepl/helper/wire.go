@@ -1,8 +1,8 @@
 // Package helper runs the operations that only PostgreSQL's system user may perform: writing its
 // configuration, signaling its processes, and cloning, rewinding and exporting its data directory.
-// handler-runner and check-runner run as a user without those rights. They call the helper over a
-// Unix socket, with a verb from a fixed list. The helper reads all paths from the host's
-// configuration. Only the session for a standby's backup names its own.
+// Daemons without those rights call the helper over a Unix socket, with a verb from a fixed list.
+// The helper reads all paths from the host's configuration. Only the session for a standby's backup
+// names its own.
 //
 // Only the socket's owner and mode control access. Each call uses its own connection: one request,
 // any number of progress lines, and one answer. A caller cancels by closing its half of the

@@ -1,4 +1,4 @@
-// Package daemon holds the code that the main functions of all daemons share.
+// Package daemon holds the code that the main functions of the daemons share.
 package daemon
 
 import (
