@@ -143,6 +143,9 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		return "", cmp.Or(err, errors.New("the repository does not list the new backup"))
 	}
 	b := info.Backups[len(info.Backups)-1]
+	if err := repo.deleteIfUnreadable(ctx, b.ID); err != nil {
+		return "", err
+	}
 	if err := repo.checkUsable(ctx, info, b); err != nil {
 		return "", fmt.Errorf("no restore can use backup %s: %w; check the repository, and run 'understudy backup create'", b.ID, err)
 	}
@@ -154,6 +157,18 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		return result, err // older backups may have the only good copies of those pages
 	}
 	return result, repo.Database.Expire(ctx)
+}
+
+// deleteIfUnreadable fails if pgBackRest cannot read a new base backup. It deletes that backup,
+// because a restore would prefer it to the older ones. The kind of error says nothing: the name of
+// a database can cause many, and even a crash.
+func (r *Repository) deleteIfUnreadable(ctx context.Context, id string) error {
+	err := r.Database.CheckManifest(ctx, id)
+	if err == nil || ctx.Err() != nil {
+		return err
+	}
+	return errors.Join(fmt.Errorf("no restore can use backup %s. If the name of a database has a line break, "+
+		"rename that database. The cause: %w", id, err), r.Database.Delete(ctx, id))
 }
 
 // checkUsable fails unless the repository has the history and the WAL of a base backup. The active

@@ -79,6 +79,27 @@ func TestOldBackupsExpireOnlyWhenTheNewOneIsUsable(t *testing.T) {
 	}
 }
 
+// pgBackRest writes the names of the databases into a backup's manifest as they are. With a line
+// break in one, it reports success, but can never read that backup. A restore would choose it.
+func TestADatabaseNameCannotSpoilABackupUnnoticed(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.62"), t.Context()
+	go n.serveWAL(ctx)
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	n.execute(t, "create database \"status: error (other) \x01\"") // it does no harm
+	_, err := n.backUpDatabase(ctx, n.repo, n.repo.mustList(t), n.task)
+	must(t, err)
+	usable := n.repo.mustList(t).Database.Backups[0].ID
+
+	n.execute(t, "create database \"a=1\nb\"")
+	if _, err = n.backUpDatabase(ctx, n.repo, n.repo.mustList(t), n.task); !strings.Contains(errorText(err), "line break") {
+		t.Errorf("got %v, want an error that names the cause", err)
+	}
+	if all := n.repo.mustList(t).Database.Backups; len(all) != 1 || all[0].ID != usable {
+		t.Errorf("the backups are %+v, want only %s", all, usable)
+	}
+}
+
 // pgBackRest only warns of a damaged page. The last backup with a good copy of it would expire, and
 // a restore would copy the damage to every node.
 func TestDamagedPagesAreReportedAndKeepOldBackups(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
@@ -105,6 +106,21 @@ func (r *Repository) Info(ctx context.Context) (info Info, err error) {
 		}
 	}
 	return info, nil
+}
+
+// infoError matches only at the beginning, because the names of the databases follow. The output as
+// JSON is invalid if one of them has a control character.
+var infoError = regexp.MustCompile(`^stanza: \w+\s+status: error \(other\)\s+(.*\s+.*)`)
+
+// CheckManifest loads the manifest of a backup, as a restore does. pgBackRest writes the names of
+// the databases there without escaping a line break, and does not notice that.
+func (r *Repository) CheckManifest(ctx context.Context, id string) error {
+	const label = "read its manifest"
+	out, err := r.run(ctx, command.Op{Label: label, Argv: []string{"info", "--output=text", "--set=" + id}})
+	if m := infoError.FindStringSubmatch(out); m != nil {
+		return fmt.Errorf("%s: pgBackRest: %s", label, cluster.OneLine(m[1]))
+	}
+	return err
 }
 
 // archivedSegment does not match the temporary file that a failed copy leaves.
