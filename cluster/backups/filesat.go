@@ -71,7 +71,7 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 			chosen[name] = best.FileVersion
 		}
 	}
-	return withParents(chosen, known), inDoubt
+	return withParents(chosen, known), slices.Sorted(slices.Values(append(inDoubt, undatedDirs(chosen, known)...)))
 }
 
 // withoutLaterCopy leaves out an old file that mv or cp -p seems to have brought after the time. It
@@ -193,7 +193,7 @@ func mayHaveExisted(at time.Time, after Listing, versions []cluster.FileVersion)
 }
 
 // olderDirs returns the directories that existed at a time, because their parent has not changed
-// since. A directory has no versions, and its own times move with its content.
+// since. Its own times move with its content.
 func olderDirs(at time.Time, after Listing) map[cluster.FilePath]bool {
 	unchanged, names := map[string]bool{}, map[cluster.FilePath]bool{}
 	for _, f := range after.Files {

@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
@@ -177,6 +178,25 @@ func TestFilesAt(t *testing.T) {
 		if got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
+	}
+}
+
+// The version of a directory has no mtime, so it may be that of a lock from after the time.
+func TestEmptyDirectoriesFromVersionsAreInDoubt(t *testing.T) {
+	removed := func(dir string) cluster.FileVersion {
+		f := file(dir, 0, 12)
+		f.Written = time.Time{}
+		return f
+	}
+	l := Listing{At: minute(10), Files: []cluster.FileVersion{file("/f/", 1, 0), file("/f/saved/", 1, 0), changed(file("/f/z", 11, 0), 11)}}
+	kept := []cluster.FileVersion{removed("/f/saved/"), removed("/f/lock/"), removed("/f/lock/inner/"), file("/f/lock/pid", 11, 12),
+		removed("/f/mail/"), removed("/f/mail/cur/"), file("/f/mail/cur/1", 1, 12), removed("/f/mail/tmp/")}
+	chosen, inDoubt := FilesAt(minute(10), l, l, Versions{kept, []cluster.FilePath{"/f"}, true})
+	if got, want := fmt.Sprint(inDoubt), "[/f/lock /f/lock/inner /f/mail/cur/1 /f/mail/tmp /f/z]"; got != want {
+		t.Errorf("in doubt are %s, want %s", got, want)
+	}
+	if byPath(chosen)["/f/mail/tmp"].Path == "" {
+		t.Error("an empty directory that the application may need does not come back")
 	}
 }
 

@@ -1,6 +1,7 @@
 package backups
 
 import (
+	"path"
 	"slices"
 	"time"
 
@@ -58,4 +59,23 @@ func (v Versions) keptSince(at time.Time) map[cluster.FilePath]bool {
 		kept[f.Path] = kept[f.Path] || !f.Local && f.Replaced.After(at)
 	}
 	return kept
+}
+
+// undatedDirs returns the chosen directories that only versions show, and that get no file. A
+// version does not tell when a directory was created. So it may be a lock from after the time, or
+// an empty directory that the application needs.
+func undatedDirs(chosen map[cluster.FilePath]cluster.FileVersion, known map[cluster.FilePath][]*content) (dirs []cluster.FilePath) {
+	hasFile := map[string]bool{}
+	for name, f := range chosen {
+		for dir := path.Dir(string(name)); !f.Mode.IsDir() && !hasFile[dir]; dir = path.Dir(dir) {
+			hasFile[dir] = true
+		}
+	}
+	isListed := func(c *content) bool { return c.Mode.IsDir() && (c.inBefore || c.inAfter) }
+	for name, f := range chosen {
+		if f.Mode.IsDir() && !hasFile[string(name)] && !slices.ContainsFunc(known[name], isListed) {
+			dirs = append(dirs, name)
+		}
+	}
+	return dirs
 }
