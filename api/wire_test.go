@@ -29,7 +29,8 @@ func TestFailoverRequestsKeepTheirFields(t *testing.T) {
 			node not_ready origins origins.epoch origins.timeline
 			partition partition.active partition.epoch partition.fork partition.fork.lsn partition.fork.timeline
 			partition.outage partition.outage.from partition.outage.to partition.served_at partition.since
-			position position.lsn position.timeline promoted_in serving stale_files system_id unreplayed verdict veto warning`},
+			position position.lsn position.timeline promoted_in serving stale_files system_id timed_out_in
+			unreplayed verdict veto warning`},
 	} {
 		got := jsonFields(reflect.TypeOf(c.request), "")
 		slices.Sort(got)

@@ -176,6 +176,7 @@ func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
 func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) error {
 	answers, silent := e.collect(b)
 	b.Answers = append(b.Answers, answers...)
+	b = b.AvoidingTimedOutWinner()
 	e.mu.Lock()
 	b, e.vetoes = e.vetoes.Apply(b)
 	e.mu.Unlock()

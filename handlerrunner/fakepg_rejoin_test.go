@@ -26,7 +26,8 @@ func (p *fakePG) begin(node cluster.Upstream, rewind bool) {
 // origin is the source of a copy.
 func (p *fakePG) origin(node cluster.Upstream) (*fakePG, error) {
 	u := p.h.w.hosts[node.Name]
-	if u == nil || u.dead || !p.h.reaches(u) || u.frozen() || !u.pg.running || !u.pg.primary || p.h.w.sim != nil && !p.h.w.sim.linked(p.h.name, node.Name) {
+	if u == nil || u.dead || !p.h.reaches(u) || u.frozen() || !u.pg.running || !u.pg.primary || u.pg.firewalled ||
+		p.h.w.sim != nil && !p.h.w.sim.linked(p.h.name, node.Name) {
 		return nil, fmt.Errorf("%q cannot be reached, or is no primary", node.Name)
 	}
 	return u.pg, nil

@@ -77,6 +77,7 @@ type fakePG struct {
 
 	unplugged  bool // its receiver cannot connect
 	stalled    bool // its receiver is connected and gets nothing
+	firewalled bool // no other node can connect to it
 	walRemoved bool // the WAL that it needs is gone, until it is cloned
 
 	halfOpenAt time.Time // for a second, its receiver has not noticed that the connection is gone

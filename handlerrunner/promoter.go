@@ -87,6 +87,9 @@ func (p *promoter) promote(ctx context.Context) error {
 	go p.giveUpIfHung(ctx, ended)
 	err := p.open(ctx, view)
 	if close(ended); err != nil {
+		if errors.Is(context.Cause(ctx), errTimedOut) {
+			p.state.set(func(n *nodeState) { n.TimedOutIn = view.Elected.Epoch })
+		}
 		return fmt.Errorf("promote: %w", withCause(ctx, err))
 	}
 	p.failure.Store(nil)

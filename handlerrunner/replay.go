@@ -15,6 +15,8 @@ import (
 // replayHangsAfter is how long replay may stand still without a visible cause.
 const replayHangsAfter = time.Minute
 
+var errTimedOut = errors.New("timed out")
+
 // replayProgress distinguishes a slow standby from a stuck one.
 type replayProgress struct {
 	mu       sync.Mutex
@@ -82,11 +84,11 @@ func (r *replayProgress) restartTimeout() {
 }
 
 // withTimeout is like context.WithTimeout, but the time starts again whenever replay advances.
-// After the timeout, context.Cause names it.
+// After the timeout, context.Cause wraps errTimedOut.
 func (r *replayProgress) withTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
-		defer cancel(fmt.Errorf("timed out after %s without progress", timeout))
+		defer cancel(fmt.Errorf("%w after %s without progress", errTimedOut, timeout))
 		for left := timeout; left > 0 && wait.Sleep(ctx, left) == nil; {
 			r.mu.Lock()
 			left = timeout - time.Since(r.advanced)

@@ -277,6 +277,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"fill-disk":       func(_ *world, h *host, _ []string) error { h.pg.disk = "is full: 3 MB are free"; return nil },
 	"free-disk":       func(_ *world, h *host, _ []string) error { h.pg.disk = ""; return nil },
 	"lose-wal":        func(_ *world, h *host, _ []string) error { h.pg.walRemoved = true; return nil },
+	"block-port":      func(_ *world, h *host, _ []string) error { h.pg.firewalled = true; return nil },
 	"lose-upstream":   func(_ *world, h *host, _ []string) error { h.pg.upstream = ""; return nil },
 	"incomplete":      func(_ *world, h *host, _ []string) error { h.pg.complete = false; return nil },
 	"mount-disk":      func(_ *world, h *host, _ []string) error { h.pg.complete, h.pg.failClones = true, 0; return nil },

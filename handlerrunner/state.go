@@ -110,6 +110,8 @@ type nodeState struct {
 	Since     time.Time   // when the node entered State
 	Reason    string      // why it did
 	Promotion cluster.Tri // the result of the promotion in this State; unknown while it runs
+
+	TimedOutIn cluster.Epoch // of the last promotion that made no progress
 }
 
 // servesMinority reports whether the node is open to the clients of a minority partition.

@@ -21,9 +21,10 @@ type task struct {
 	name      cluster.Action // empty: no task runs
 	stop      context.CancelFunc
 	done      chan struct{}
-	ended     int       // how many tasks have ended
-	observed  int       // how many had ended when the driver last observed
-	notBefore time.Time // see backOff
+	ended     int            // how many tasks have ended
+	observed  int            // how many had ended when the driver last observed
+	notBefore time.Time      // see backOff
+	backedOff cluster.Action // the task that set notBefore
 }
 
 // observe notes that the driver begins a new observation.
@@ -64,10 +65,11 @@ func (t *task) start(ctx context.Context, name cluster.Action, do func(context.C
 	}()
 }
 
-// startIfDue is start, except that it does nothing during a back-off.
+// startIfDue is start, except that it does nothing during a back-off. A promotion waits only for
+// its own: the elected node has lockTimeout to take the lock, even if its clone has just failed.
 func (t *task) startIfDue(ctx context.Context, name cluster.Action, do func(context.Context) error, then func(error)) {
 	t.mu.Lock()
-	due := !time.Now().Before(t.notBefore)
+	due := !time.Now().Before(t.notBefore) || name == cluster.Promote && t.backedOff != name
 	t.mu.Unlock()
 	if due {
 		t.start(ctx, name, do, then)
@@ -78,7 +80,7 @@ func (t *task) startIfDue(ctx context.Context, name cluster.Action, do func(cont
 func (t *task) backOff(d time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.notBefore = time.Now().Add(d)
+	t.notBefore, t.backedOff = time.Now().Add(d), t.name
 	time.AfterFunc(d, t.wake)
 }
 

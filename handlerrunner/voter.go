@@ -78,6 +78,7 @@ func (v *voter) detach(ctx context.Context, epoch cluster.Epoch, leaderIndex uin
 	if a.Partition == nil { // a minority's answer is also its claim, in which older nodes refuse these fields
 		address := v.addressReport()
 		a.Unreplayed, a.StaleFiles, a.Address = db.Lag, v.eligibility.staleFiles(), &address
+		a.TimedOutIn = state.TimedOutIn
 	}
 	a.Files, a.Lacks = v.Files().ForElection()
 	at, err := v.Postgres.Detach(ctx)

@@ -34,6 +34,8 @@ type Answer struct {
 	Unreplayed int64 `json:"unreplayed,omitempty"`
 	// StaleFiles says why the node does not get new files. It weighs less than a warning.
 	StaleFiles string `json:"stale_files,omitempty"`
+	// TimedOutIn is the epoch in which the node last gave up a promotion that made no progress.
+	TimedOutIn cluster.Epoch `json:"timed_out_in,omitempty"`
 	// Address is nil if the node does not say whether it has the cluster's address.
 	Address *cluster.AddressReport `json:"address,omitempty"`
 

@@ -87,6 +87,23 @@ func StalledWinners(v cluster.View) []string {
 	if last.Node == "" || last.Epoch <= v.Leader.Epoch && v.Leader.Timeline != 0 {
 		return nil
 	}
+	return stalledUpTo(last)
+}
+
+// AvoidingTimedOutWinner counts the last winner as stalled if it has given up waiting for standbys.
+// It has the latest timeline, so it would otherwise win every election, and wait in vain again.
+//
+// A winner that was only interrupted in that wait is not avoided. It would need a clone if another
+// node won, while its standbys may need only a rewind.
+func (b Ballot) AvoidingTimedOutWinner() Ballot {
+	last := b.View.Elected
+	if slices.ContainsFunc(b.Answers, func(a Answer) bool { return a.Node == last.Node && a.TimedOutIn == last.Epoch }) {
+		b.Avoid = stalledUpTo(last)
+	}
+	return b
+}
+
+func stalledUpTo(last cluster.Assignment) []string {
 	return append(slices.DeleteFunc(slices.Clone(last.Stalled), func(n string) bool { return n == last.Node }), last.Node)
 }
 
