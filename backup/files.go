@@ -161,42 +161,65 @@ func (r Roots) Of(files []cluster.FileVersion) []cluster.FileVersion {
 	return slices.DeleteFunc(slices.Clone(files), func(f cluster.FileVersion) bool { return !r.Covers(f.Path, f.Mode.IsDir()) })
 }
 
-// Walk lists what the roots hold now, sorted by path. It follows no link.
+// Walk lists what the roots hold now, sorted by path. It follows no link, not even one that takes
+// the place of a directory meanwhile.
 func (r Roots) Walk() (files []cluster.FileVersion, err error) {
-	owners := map[[2]uint32]*cluster.FileOwner{}
+	w := walker{Roots: r, owners: map[[2]int]*cluster.FileOwner{}}
 	for root := range r.paths {
-		err = errors.Join(err, filepath.WalkDir(filepath.Join(r.dir, string(root)), func(file string, d fs.DirEntry, err error) error {
-			var info fs.FileInfo
-			if err == nil {
-				info, err = d.Info()
-			}
-			name := cluster.FilePath(path.Join("/", strings.TrimPrefix(file, r.dir)))
-			switch {
-			case tree.IsMissing(err):
-				return nil
-			case err != nil:
-				return err
-			case !r.Covers(name, d.IsDir()) && d.IsDir():
-				return filepath.SkipDir
-			case !r.Covers(name, d.IsDir()):
-				return nil
-			}
-			stat := info.Sys().(*syscall.Stat_t)
-			ids := [2]uint32{stat.Uid, stat.Gid}
-			if owners[ids] == nil {
-				owners[ids] = accounts.ByNumber(int(stat.Uid), int(stat.Gid))
-			}
-			f := cluster.FileVersion{File: cluster.File{Path: name, Size: info.Size(), Written: info.ModTime()},
-				Changed: time.Unix(stat.Ctim.Unix()), Mode: info.Mode(), Owner: owners[ids]}
-			if info.Mode().Type() == fs.ModeSymlink {
-				target, _ := os.Readlink(file) // empty if the link is gone
-				f.Target = cluster.FilePath(target)
-			}
-			files = append(files, f)
-			return nil
-		}))
+		file := filepath.Join(r.dir, string(root))
+		parent, walkErr := tree.Open(filepath.Dir(file))
+		if walkErr == nil {
+			walkErr = w.visit(parent, filepath.Base(file), path.Join("/", string(root)))
+			parent.Close()
+		}
+		if !tree.IsMissing(walkErr) {
+			err = errors.Join(err, walkErr)
+		}
 	}
-	return normalize(files), err
+	return normalize(w.files), err
+}
+
+// walker collects the files of a Walk.
+type walker struct {
+	Roots
+	owners map[[2]int]*cluster.FileOwner
+	files  []cluster.FileVersion
+}
+
+// visit adds the entry base of parent under a name, and all that is below it.
+func (w *walker) visit(parent *tree.Dir, base, name string) error {
+	info, err := parent.Stat(base)
+	switch file := filepath.Join(w.dir, name); {
+	case errors.Is(err, syscall.EINVAL): // it was a link a moment ago
+		return nil
+	case err != nil, !w.Covers(cluster.FilePath(name), info.Mode.IsDir()):
+		return err
+	case len(file) >= syscall.PathMax: // restic cannot save it, and the depth must have a limit
+		return &fs.PathError{Op: "list", Path: file, Err: syscall.ENAMETOOLONG}
+	}
+	ids := [2]int{info.UID, info.GID}
+	if w.owners[ids] == nil {
+		w.owners[ids] = accounts.ByNumber(info.UID, info.GID)
+	}
+	w.files = append(w.files, cluster.FileVersion{
+		File:    cluster.File{Path: cluster.FilePath(name), Size: info.Size, Written: info.Written},
+		Changed: info.Changed, Mode: info.Mode, Owner: w.owners[ids], Target: cluster.FilePath(info.Target),
+	})
+	if !info.Mode.IsDir() {
+		return nil
+	}
+	dir, err := parent.Sub(base)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	bases, err := dir.List(".")
+	for _, base := range bases {
+		if err := w.visit(dir, base, path.Join(name, base)); err != nil && !tree.IsMissing(err) {
+			return err
+		}
+	}
+	return err
 }
 
 // normalize sorts files, and keeps only the types and modes that file-sync replicates.

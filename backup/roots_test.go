@@ -1,17 +1,22 @@
 package backup
 
 import (
+	"context"
 	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/ignores"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -105,6 +110,35 @@ func TestNewFolderIsNotSyncedAtOnce(t *testing.T) {
 		roots, err := r.observeRoots(t.Context(), cluster.FilesReport{Folders: synced})
 		if must(t, err); roots.AreSynced() != want {
 			t.Errorf("%+v: synced is %t", roots, !want)
+		}
+	}
+}
+
+// The application's user swaps a directory with a link, after Walk has seen the directory.
+func TestWalkListsNothingBehindALink(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	must(t, errors.Join(os.MkdirAll(dir+"/uploads/a", 0o755), os.MkdirAll(dir+"/closed/secret", 0o700), os.Symlink("../closed", dir+"/uploads/b")))
+	var swapping sync.WaitGroup
+	defer swapping.Wait()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	swapping.Go(func() {
+		for ctx.Err() == nil {
+			if err := unix.Renameat2(unix.AT_FDCWD, dir+"/uploads/a", unix.AT_FDCWD, dir+"/uploads/b", unix.RENAME_EXCHANGE); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	})
+	roots := Roots{dir, map[cluster.FilePath]*ignores.Patterns{"/uploads": nil}}
+	for range 5000 {
+		files, err := roots.Walk()
+		must(t, err)
+		for _, f := range files {
+			if filepath.Base(string(f.Path)) == "secret" {
+				t.Fatalf("Walk lists %s, which is outside the folder", f.Path)
+			}
 		}
 	}
 }

@@ -32,6 +32,7 @@ type Info struct {
 	Size       int64
 	Allocated  int64     // less than Size if the file is sparse
 	Changed    time.Time // ctime, which no program can set
+	Written    time.Time // mtime, of any type of file
 	ID         ID
 	HardLinked bool // a regular file that has several names
 }
@@ -89,14 +90,14 @@ func StatFile(file *os.File) (Info, error) {
 func infoOf(s *unix.Stat_t) Info {
 	info := Info{
 		Meta:    Meta{Mode: fs.FileMode(s.Mode).Perm(), UID: int(s.Uid), GID: int(s.Gid)},
-		Changed: time.Unix(s.Ctim.Unix()), ID: ID{s.Dev, s.Ino},
+		Changed: time.Unix(s.Ctim.Unix()), Written: time.Unix(s.Mtim.Unix()), ID: ID{s.Dev, s.Ino},
 	}
 	if s.Mode&unix.S_ISVTX != 0 {
 		info.Mode |= fs.ModeSticky
 	}
 	switch s.Mode & unix.S_IFMT {
 	case unix.S_IFREG:
-		info.Size, info.Allocated, info.ModTime = s.Size, s.Blocks*512, time.Unix(s.Mtim.Unix())
+		info.Size, info.Allocated, info.ModTime = s.Size, s.Blocks*512, info.Written
 		info.HardLinked = s.Nlink > 1
 	case unix.S_IFDIR:
 		info.Mode |= fs.ModeDir
