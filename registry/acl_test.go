@@ -9,6 +9,7 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"path/filepath"
+	"sync"
 	"testing"
 	"time"
 
@@ -381,4 +382,23 @@ func TestTokensWithoutLeader(t *testing.T) {
 	}
 	other.Restart()
 	waitFor(t, "there is a leader", func() bool { _, err := g.root.Store.View(ctx); return err == nil })
+}
+
+// Consul checks the token of a blocking query only at its start, and answers with the state at its
+// end. So a node could begin one before its removal, and read what is written minutes after it.
+func TestNoQueryOutlastsItsToken(t *testing.T) {
+	g := newACLServer(t, "127.10.1.162")
+	_, raw := g.as(t, "m", registry.HolderMonitor)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	var queries sync.WaitGroup
+	for _, wait := range []time.Duration{0, time.Hour} { // zero means Consul's default
+		queries.Go(func() {
+			q := &api.QueryOptions{WaitIndex: 1 << 40, WaitTime: wait}
+			if _, _, err := raw.KV().Get("understudy-users", q.WithContext(ctx)); err != nil {
+				t.Errorf("a query that asks to wait for %s: %v", wait, err)
+			}
+		})
+	}
+	queries.Wait()
 }

@@ -169,6 +169,9 @@ func (a AgentConfig) base() section {
 func (a AgentConfig) timing() section {
 	return section{
 		"session_ttl_min": "500ms",
+		// Consul checks the token of a blocking query only at its start. By default, a removed node
+		// could hold one for ten minutes, and then get the state of that time.
+		"max_query_time": pollWait.String(), "default_query_time": pollWait.String(),
 		"performance": section{
 			"raft_multiplier":  max(a.RaftMultiplier, 1),
 			"leave_drain_time": "200ms",
