@@ -334,7 +334,7 @@ func printReport(w io.Writer, r divergence.Report) {
 			c.N, cluster.OneLine(fmt.Sprintf("%s of %s.%s.%s %s: %s", c.Op, c.Database, c.Schema, c.Table, c.Row(), x.Reason)))
 	}
 	if r.Before > 0 {
-		fmt.Fprintf(w, "%s applied before\n", cluster.Plural(r.Before, "change"))
+		fmt.Fprintf(w, "%s already in the database\n", cluster.Plural(r.Before, "change"))
 	}
 	for _, risk := range r.Risks {
 		fmt.Fprintf(w, "warning: %s\n", cluster.OneLine(risk))

@@ -21,7 +21,7 @@ type Report struct {
 	ID        string     `json:"id"`
 	Committed bool       `json:"committed"` // false for a dry run
 	Applied   int        `json:"applied"`   // changes applied and sequences advanced
-	Before    int        `json:"before"`    // changes that an earlier call applied
+	Before    int        `json:"before"`    // changes that the database has already
 	Conflicts []Conflict `json:"conflicts"`
 	// Risks lists the reasons why rows may refer to a missing or an unrelated row afterwards.
 	Risks []string `json:"risks,omitempty"`
@@ -72,7 +72,7 @@ var ErrLocked = errors.New("another session has locked a row or a table that the
 //
 // Each transaction records its changes in the table understudy.applied, so no change is applied
 // twice. An error leaves the failing database unchanged and earlier ones applied, and the call can
-// be repeated.
+// be repeated. Apply also skips a transaction that this database has committed itself.
 //
 // Triggers and foreign keys do not fire, because the export already contains their effects. Apply
 // checks the foreign keys before it commits. Each change runs as the owner of its table.
@@ -205,6 +205,9 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	if err != nil {
 		return err
 	}
+	if err := a.addCommitted(ctx, changes, done); err != nil {
+		return fmt.Errorf("look for the exported transactions: %w", err)
+	}
 	if err := a.tx.QueryRow(ctx, earlierSQL, a.sum.ID).Scan(&a.earlier); err != nil {
 		return fmt.Errorf("read what was applied: %w", err)
 	}
@@ -280,6 +283,27 @@ func (a *applier) done(ctx context.Context) (map[int64]bool, error) {
 		done[n] = true
 	}
 	return done, err
+}
+
+// addCommitted adds to done the changes whose original transaction is in this database. That
+// happens if a node is elected after its export. The ID and the commit time, in microseconds,
+// identify a transaction. Its WAL position would not, because two timelines can have one number.
+func (a *applier) addCommitted(ctx context.Context, changes []Change, done map[int64]bool) error {
+	transactions := byTransaction(changes)
+	var ids []int64
+	var times []time.Time
+	for _, t := range transactions {
+		ids, times = append(ids, int64(t[0].XID)), append(times, t[0].At)
+	}
+	var found []int
+	err := a.tx.QueryRow(ctx, `select array(select i - 1 from unnest($1::bigint[], $2::timestamptz[]) with ordinality t(id, at, i)
+		where pg_xact_commit_timestamp(nullif(id, 0)::text::xid) = at)`, ids, times).Scan(&found)
+	for _, i := range found {
+		for _, c := range transactions[i] {
+			done[int64(c.N)] = true
+		}
+	}
+	return err
 }
 
 // transaction applies all changes of one original transaction, or reports them all as conflicts.
