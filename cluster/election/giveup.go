@@ -94,9 +94,13 @@ func StalledWinners(v cluster.View) []string {
 // It has the latest timeline, so it would otherwise win every election, and wait in vain again.
 //
 // A winner that was only interrupted in that wait is not avoided. It would need a clone if another
-// node won, while its standbys may need only a rewind.
+// node won, while its standbys may need only a rewind. With two managers, writes would wait for
+// that clone. So the first winner then gets a second epoch, in which its standby may rewind again.
 func (b Ballot) AvoidingTimedOutWinner() Ballot {
 	last := b.View.Elected
+	if len(b.View.Managers()) == 2 && last.Epoch == b.View.Sync.Epoch+1 {
+		return b
+	}
 	if slices.ContainsFunc(b.Answers, func(a Answer) bool { return a.Node == last.Node && a.TimedOutIn == last.Epoch }) {
 		b.Avoid = stalledUpTo(last)
 	}
