@@ -50,6 +50,11 @@ func Advice(s Snapshot) (advice []Alarm) {
 		add("Run 'understudy cluster nodes remove "+s.Nodes[witness].Name+"'.",
 			"%d voters survive no more losses than %d, so the witness does not help", voters, voters-1)
 	}
+	keepsMajority := cluster.HealMode(s.View.Options("").Get("heal")) == cluster.HealMajority
+	if voters == 2 && witness < 0 && keepsMajority && slices.ContainsFunc(s.View.Managers(), s.View.MayServeMinority) {
+		add("Run 'understudy cluster options set heal=most-recent'.",
+			"with two nodes and heal=majority, a former active node that returns can replace all that the other has written meanwhile")
+	}
 	if s.View.SyncMode() == cluster.Async {
 		add("Run 'understudy cluster options set sync_mode=available'.", "replication is asynchronous, so a failover loses the last commits")
 	}

@@ -22,6 +22,26 @@ func TestAdvice(t *testing.T) {
 	}
 }
 
+func TestAdviceAgainstHealMajorityForTwoNodes(t *testing.T) {
+	for _, c := range []struct {
+		voters  int
+		options cluster.Options
+		want    bool
+	}{
+		{2, cluster.Options{"heal": "majority"}, true},
+		{2, cluster.Options{"heal": "majority", "minority_mode": "off"}, false},
+		{2, nil, false},
+		{3, cluster.Options{"heal": "majority"}, false},
+	} {
+		s := healthy()
+		s.Nodes, s.View.Info.Options = s.Nodes[:c.voters], c.options
+		got := slices.ContainsFunc(Advice(s), func(a Alarm) bool { return strings.Contains(a.Remedy, "heal=most-recent") })
+		if got != c.want {
+			t.Errorf("%v: got %v", c, Advice(s))
+		}
+	}
+}
+
 // The alarm daemon reports such a monitor. Its channels are unknown, not missing.
 func TestNoAdviceAboutTheChannelsOfAStoppedMonitor(t *testing.T) {
 	s := healthy()
