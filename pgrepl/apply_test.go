@@ -84,25 +84,6 @@ func TestApply(t *testing.T) {
 	}
 }
 
-// A node can be elected after its export. Its database then has the exported transactions.
-func TestApplyOnTheNodeThatExported(t *testing.T) {
-	t.Parallel()
-	a, _, fork := newDiverged(t, "127.62.4.19")
-	a.writeAll(t, writes[:13])
-	want := a.tables(t)
-	a.Kill(t)
-	dir := filepath.Join(t.TempDir(), "divergence")
-	sum := a.export(t, fork, dir)
-	a.boot(t)
-	a.promoteSkipping(t, 2)
-	if r := a.apply(t, sum, dir, true); r.Applied != 0 || r.Before != 10 || len(r.Conflicts) != 0 {
-		t.Errorf("%d applied, %d there before, conflicts %q; want all 10 there before", r.Applied, r.Before, conflictsOf(r))
-	}
-	if got := a.tables(t); got != want {
-		t.Errorf("Apply changed the data:\n%s\nwant:\n%s", got, want)
-	}
-}
-
 // Apply reports and skips each kind of conflict, and applies the rest.
 func TestApplyConflicts(t *testing.T) {
 	t.Parallel()

@@ -186,29 +186,21 @@ type applier struct {
 	touched map[string]bool // rows that this transaction has changed
 	leftOut map[string]bool // rows with a change that was left out
 	partial map[uint32]bool // see Summary.partialTransactions
-	earlier string          // array of the commit times of earlier calls for this export
+	earlier string          // array of the commit times of earlier calls for these changes
 
-	applied []int64 // numbers of the applied changes
+	applied []Change
 	tables  map[string]definition
 
 	// The tables with applied inserts or updates, and those with applied updates or deletes.
 	gainedValues, lostValues map[string]bool
 }
 
-const earlierSQL = `select array(select distinct pg_xact_commit_timestamp(xmin) from understudy.applied where divergence = $1)::text`
-
 func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 	if _, err := a.tx.Exec(ctx, recordSQL, pgx.QueryExecModeSimpleProtocol); err != nil {
 		return fmt.Errorf("create the table understudy.applied: %w", err)
 	}
-	done, err := a.done(ctx)
+	done, err := a.findDone(ctx, changes)
 	if err != nil {
-		return err
-	}
-	if err := a.addCommitted(ctx, changes, done); err != nil {
-		return fmt.Errorf("look for the exported transactions: %w", err)
-	}
-	if err := a.tx.QueryRow(ctx, earlierSQL, a.sum.ID).Scan(&a.earlier); err != nil {
 		return fmt.Errorf("read what was applied: %w", err)
 	}
 	if err := a.changes(ctx, db, changes, done); err != nil {
@@ -218,8 +210,7 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 		// This comes before the sequences, which no rollback resets.
 		return fmt.Errorf("%w: %s", ErrBrokenReferences, cluster.OneLine(strings.Join(a.report.Risks, "; ")))
 	}
-	_, err = a.tx.Exec(ctx, "insert into understudy.applied (divergence, change) select $1, unnest($2::bigint[])", a.sum.ID, a.applied)
-	if err != nil {
+	if err := a.record(ctx); err != nil {
 		return fmt.Errorf("record what was applied: %w", err)
 	}
 	for _, seq := range a.sum.Sequences {
@@ -234,11 +225,11 @@ func (a *applier) all(ctx context.Context, db string, changes []Change) error {
 }
 
 // changes applies the changes that are not done yet.
-func (a *applier) changes(ctx context.Context, db string, changes []Change, done map[int64]bool) error {
+func (a *applier) changes(ctx context.Context, db string, changes []Change, done map[int]bool) error {
 	if _, err := a.tx.Exec(ctx, beginSQL); err != nil {
 		return fmt.Errorf("create the schema understudy_apply: %w", err)
 	}
-	pending := slices.DeleteFunc(slices.Clone(changes), func(c Change) bool { return done[int64(c.N)] })
+	pending := slices.DeleteFunc(slices.Clone(changes), func(c Change) bool { return done[c.N] })
 	a.report.Before += len(changes) - len(pending)
 	for _, original := range byTransaction(pending) {
 		if err := a.transaction(ctx, original); err != nil {
@@ -267,45 +258,6 @@ func byTransaction(changes []Change) (list [][]Change) {
 	return list
 }
 
-// done returns the changes that were applied earlier. Its lock serializes concurrent calls of
-// Apply.
-func (a *applier) done(ctx context.Context) (map[int64]bool, error) {
-	if _, err := a.tx.Exec(ctx, "lock table understudy.applied in exclusive mode"); err != nil {
-		return nil, err
-	}
-	rows, err := a.tx.Query(ctx, "select change from understudy.applied where divergence = $1", a.sum.ID)
-	if err != nil {
-		return nil, err
-	}
-	list, err := pgx.CollectRows(rows, pgx.RowTo[int64])
-	done := map[int64]bool{}
-	for _, n := range list {
-		done[n] = true
-	}
-	return done, err
-}
-
-// addCommitted adds to done the changes whose original transaction is in this database. That
-// happens if a node is elected after its export. The ID and the commit time, in microseconds,
-// identify a transaction. Its WAL position would not, because two timelines can have one number.
-func (a *applier) addCommitted(ctx context.Context, changes []Change, done map[int64]bool) error {
-	transactions := byTransaction(changes)
-	var ids []int64
-	var times []time.Time
-	for _, t := range transactions {
-		ids, times = append(ids, int64(t[0].XID)), append(times, t[0].At)
-	}
-	var found []int
-	err := a.tx.QueryRow(ctx, `select array(select i - 1 from unnest($1::bigint[], $2::timestamptz[]) with ordinality t(id, at, i)
-		where pg_xact_commit_timestamp(nullif(id, 0)::text::xid) = at)`, ids, times).Scan(&found)
-	for _, i := range found {
-		for _, c := range transactions[i] {
-			done[int64(c.N)] = true
-		}
-	}
-	return err
-}
-
 // transaction applies all changes of one original transaction, or reports them all as conflicts.
 func (a *applier) transaction(ctx context.Context, changes []Change) error {
 	if _, err := a.tx.Exec(ctx, "savepoint original"); err != nil {
@@ -330,7 +282,7 @@ func (a *applier) transaction(ctx context.Context, changes []Change) error {
 	}
 	for _, c := range changes {
 		a.report.Applied++
-		a.applied = append(a.applied, int64(c.N))
+		a.applied = append(a.applied, c)
 		if c.Op == Insert || c.Op == Update {
 			a.gainedValues[regclass(c.Schema, c.Table)] = true
 		}

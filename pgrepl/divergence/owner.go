@@ -12,6 +12,9 @@ do $$ begin
 		where nspname = 'understudy' and relname = 'applied' and a.oid = nspowner and a.rolsuper and b.oid = relowner and b.rolsuper) then
 		raise 'the table or its schema belongs to a role that is no superuser; drop or rename it';
 	end if;
+	if not exists (select from pg_attribute where attrelid = 'understudy.applied'::regclass and attname = 'original') then
+		alter table understudy.applied add column original text; -- earlier versions lack it
+	end if;
 end $$`
 
 // beginSQL creates the function as_owner in a schema that lasts until endSQL. It runs a statement
