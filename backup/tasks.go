@@ -161,9 +161,12 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 
 // deleteIfUnreadable fails if pgBackRest cannot read a new base backup. It deletes that backup,
 // because a restore would prefer it to the older ones. The kind of error says nothing: the name of
-// a database can cause many, and even a crash.
+// a database can cause many, and even a crash. So it reads again, in case the storage has failed.
 func (r *Repository) deleteIfUnreadable(ctx context.Context, id string) error {
 	err := r.Database.CheckManifest(ctx, id)
+	if err != nil && wait.Sleep(ctx, 10*time.Second) == nil {
+		err = r.Database.CheckManifest(ctx, id)
+	}
 	if err == nil || ctx.Err() != nil {
 		return err
 	}

@@ -100,6 +100,27 @@ func TestADatabaseNameCannotSpoilABackupUnnoticed(t *testing.T) {
 	}
 }
 
+// A file server that fails for a moment must not cost a backup that took hours.
+func TestOneFailedReadDeletesNoBackup(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.63"), t.Context()
+	go n.serveWAL(ctx)
+	must(t, n.repo.Database.Push(ctx, n.pg.Backups.WALFile("00000002.history")))
+	n.repo.saveDatabase(t)
+	id := n.repo.mustList(t).Database.Backups[0].ID
+	manifest := n.repo.Database.Path + "/backup/understudy/" + id + "/backup.manifest"
+	chmod := func(mode os.FileMode) error {
+		return errors.Join(os.Chmod(manifest, mode), os.Chmod(manifest+".copy", mode))
+	}
+	must(t, chmod(0))
+	if err := n.repo.Database.CheckManifest(ctx, id); err == nil {
+		t.Fatal("an unreadable manifest is not noticed")
+	}
+	back := make(chan error)
+	time.AfterFunc(time.Second, func() { back <- chmod(0o640) })
+	must(t, errors.Join(n.repo.deleteIfUnreadable(ctx, id), <-back))
+}
+
 // pgBackRest only warns of a damaged page. The last backup with a good copy of it would expire, and
 // a restore would copy the damage to every node.
 func TestDamagedPagesAreReportedAndKeepOldBackups(t *testing.T) {
