@@ -317,7 +317,9 @@ func transitions() []Transition {
 	}
 	for _, s := range States() {
 		if s != Leaving {
-			rows = append(rows, Transition{s, Leaving, wants(WantRemoved), []Action{Fence, StopAllUnits, Release, LeaveConsul},
+			// The next round leaves Consul. In this one the dead man's switch is armed, and
+			// consul-watcher would not stop until it fires.
+			rows = append(rows, Transition{s, Leaving, wants(WantRemoved), []Action{Fence, StopAllUnits, Release},
 				"removed from the cluster"})
 		}
 		if s != Leaving && s != Failed && s != RunnerState && s != WitnessState {

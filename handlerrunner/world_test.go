@@ -61,6 +61,7 @@ type note struct{ node, text string }
 // host is one machine of the world.
 type host struct {
 	deadman atomic.Pointer[time.Timer]
+	armed   atomic.Bool // the dead man's switch
 
 	w         *world
 	name      string
@@ -269,6 +270,7 @@ func (h *host) hold(until time.Time) {
 	if h.killedInFence.Load() {
 		return
 	}
+	h.armed.Store(!until.IsZero())
 	next := time.AfterFunc(time.Until(until)+grace, func() {
 		h.w.mu.Lock()
 		defer h.w.mu.Unlock()
@@ -310,6 +312,9 @@ func (h *host) start() {
 		Leave: func(context.Context) error {
 			h.w.mu.Lock()
 			defer h.w.mu.Unlock()
+			if h.armed.Load() { // consul-watcher would not stop until the switch fires
+				h.w.violation("%s stops its daemons while the dead man's switch is armed", h.name)
+			}
 			h.leaves++
 			h.w.note(h.name, "leaves Consul")
 			return nil
