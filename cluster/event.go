@@ -150,7 +150,7 @@ func WhyLost(node string, failing map[string]string) string {
 		causes = append(causes, "Consul's servers cannot reach it")
 	}
 	if len(causes) == 0 {
-		return node + " did not renew its session, although none of its checks fails: it hangs, is cut off, or released the lock"
+		return node + " lost the lock before any of its checks failed: it hangs, is cut off, or released the lock, as when PostgreSQL stops"
 	}
 	return node + " lost the lock: " + strings.Join(causes, "; ")
 }

@@ -15,7 +15,7 @@ func TestWhyLost(t *testing.T) {
 		"a check without output": {map[string]string{"storage": ""}, "n1 lost the lock: its check storage fails"},
 		"the host is gone":       {map[string]string{SerfHealth: "Agent not live or unreachable"}, "n1 lost the lock: Consul's servers cannot reach it"},
 		"both":                   {map[string]string{SerfHealth: "", "storage": "is full"}, "n1 lost the lock: its check storage fails: is full; Consul's servers cannot reach it"},
-		"frozen or cut off":      {nil, "n1 did not renew its session, although none of its checks fails"},
+		"frozen or cut off":      {nil, "n1 lost the lock before any of its checks failed: it hangs, is cut off, or released the lock, as when PostgreSQL stops"},
 	} {
 		if got := WhyLost("n1", c.failing); !strings.HasPrefix(got, c.want) {
 			t.Errorf("%s: %q", name, got)

@@ -130,7 +130,7 @@ func (h *handOver) checkTarget(ctx context.Context, view cluster.View, db cluste
 		return r, fmt.Errorf("%s is offline: %w", target, err)
 	}
 	if r.State != cluster.Standby || !r.Streaming {
-		return r, fmt.Errorf("%s is %s and does not stream from %s; wait until it is a standby again", target, r.State, h.Node)
+		return r, fmt.Errorf("%s is %s and does not stream from %s; wait until it does", target, r.State, h.Node)
 	}
 	if r.NotReady != "" {
 		return r, fmt.Errorf("%s cannot be active: %s", target, r.NotReady)
