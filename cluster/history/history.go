@@ -397,7 +397,7 @@ func (r *reader) step(name string, e cluster.Event) {
 
 func (r *reader) finish() {
 	fromRejected := slices.ContainsFunc(r.Rejected, func(p election.Rejected) bool { return p.Node == r.From })
-	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || fromRejected)
+	r.Asked = r.By != "" && r.By == r.From && (r.handOver.Why != "" || fromRejected && r.peerCause == "")
 	switch {
 	case r.Asked:
 		r.Why, r.Manual = cmp.Or(r.handOver.Why, r.From+" handed over"), r.handOver.Manual

@@ -118,6 +118,17 @@ func TestHandOverRecordsWhoAsked(t *testing.T) {
 	}
 }
 
+// After a power cut of all hosts, the former active node can hold the election and lose it.
+func TestElectionByFormerActiveNodeIsNoHandOver(t *testing.T) {
+	events := recorded(t)
+	e := &events[slices.IndexFunc(events, func(e cluster.Event) bool { return e.Kind == cluster.EventElected && e.Epoch == 4 })]
+	e.Node = "node1"
+	e.Data = []byte(`{"from": "node1", "winner": "node2", "rejected": [{"node": "node1", "reason": "it may lack files"}]}`)
+	if c := changeTo(t, changes(t, events), 4); c.Asked || !strings.HasPrefix(c.Why, "node1 lost the lock") {
+		t.Errorf("why: %q, %v", c.Why, c.Asked)
+	}
+}
+
 func TestActiveNodeKilled(t *testing.T) {
 	c := changeTo(t, changes(t, recorded(t)), 6)
 	if c.Why != "node1 lost the lock: Consul's servers cannot reach it" || c.Return("node1") != (Return{Node: "node1"}) {
