@@ -157,6 +157,16 @@ func TestSocketsOutliveACleaningOfTmp(t *testing.T) {
 	}
 }
 
+// "systemctl restart 'understudy-*'" can close a socket unit after its daemon has started again.
+// systemd does not reopen it while the daemon runs, so the daemon needs the path that it has.
+func TestDaemonsKeepThePathOfTheirSocket(t *testing.T) {
+	for _, name := range []string{"understudy-address-keeper.socket", "understudy-postgres-helper.socket"} {
+		if text, err := Unit(name); err != nil || strings.Contains(text, "\nRemoveOnStop=") {
+			t.Errorf("%s deletes its path when it stops: %v", name, err)
+		}
+	}
+}
+
 // An operator may delete the logs to make room. That must not keep a daemon from starting.
 func TestUnitsStartWithoutTheLogFolder(t *testing.T) {
 	for name, text := range readAll(t, "systemd/*.service") {
