@@ -45,9 +45,11 @@ func TestRegistry(t *testing.T) {
 		{"a failed attempt ends with its context", testAcquireEndsWithContext},
 		{"lock is only for the assigned", testLockAssigned},
 		{"lock frees when a check fails", testLockFailedCheck},
-		{"lock is bound without being free", testLockBound},
 		{"lock is bound although the answer is lost", testLockBoundLostAnswer},
 		{"lock frees when the session expires", testLockExpires},
+		// This comes after a slow test. At a random time in its first 3 s, an agent syncs all checks,
+		// which undoes failOnServers.
+		{"lock is bound without being free", testLockBound},
 		{"commands retry", testRetry},
 		{"a session is not known yet", testSessionNotKnownYet},
 		{"lock can be adopted", testAdopt},
