@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -118,8 +119,14 @@ func TestOwnersSettingsDoNotReachOurSessions(t *testing.T) {
 	n.asApp(t, hostile)
 
 	dir := t.TempDir()
-	if r := n.apply(t, n.export(t, fork, dir), dir, true); r.Applied != 1 {
-		t.Errorf("%d applied, conflicts %v", r.Applied, conflictsOf(r))
+	sum := n.export(t, fork, dir)
+	lost := changesOf(t, dir, sum.ID)[0]
+	lost.At = lost.At.Add(time.Second) // Apply would skip this node's own transaction
+	line, err := json.Marshal(lost)
+	must(t, err)
+	r, err := divergence.Apply(ctx, sum, bytes.NewReader(line), n.Divergence.Writer, divergence.Options{Commit: true})
+	if err != nil || r.Applied != 1 {
+		t.Errorf("%d applied, conflicts %v, error %v", r.Applied, conflictsOf(r), err)
 	}
 	c, err := n.Divergence.Writer(ctx, "postgres", nil)
 	must(t, err)

@@ -21,6 +21,7 @@ const doneSQL = `with exported as (
 	union all
 	select e.change, a.xmin from exported e
 	join (select distinct on (original) original, xmin from understudy.applied) a using (original)
+	where e.xid <> 0
 )
 select
 	array(select change from applied
