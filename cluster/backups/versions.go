@@ -1,7 +1,6 @@
 package backups
 
 import (
-	"path"
 	"slices"
 	"time"
 
@@ -78,26 +77,4 @@ func (v Versions) touchedAndReplaced(listed map[cluster.FilePath]cluster.FileVer
 		}
 	}
 	return files
-}
-
-// undatedDirs returns the chosen directories that only versions date, and that get no file. A
-// version does not tell when a directory was created. So it may be a lock from after the time, or
-// an empty directory that the application needs.
-func undatedDirs(chosen map[cluster.FilePath]cluster.FileVersion, known map[cluster.FilePath][]*content) (dirs []cluster.FilePath) {
-	hasFile := map[string]bool{}
-	for name, f := range chosen {
-		for dir := path.Dir(string(name)); !f.Mode.IsDir() && !hasFile[dir]; dir = path.Dir(dir) {
-			hasFile[dir] = true
-		}
-	}
-	isDated := func(c *content) bool {
-		hasVersion := c.gone || !c.replacedLater.IsZero()
-		return c.Mode.IsDir() && (c.inBefore || c.inAfter && (c.hadArrived || !hasVersion))
-	}
-	for name, f := range chosen {
-		if f.Mode.IsDir() && !hasFile[string(name)] && !slices.ContainsFunc(known[name], isDated) {
-			dirs = append(dirs, name)
-		}
-	}
-	return dirs
 }
