@@ -5,10 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -41,6 +43,9 @@ var errCannotLock = errors.New("cannot take the leader lock")
 
 // errLacksAddress refuses a target that clients could not reach.
 var errLacksAddress = errors.New("cannot take the address")
+
+// errLacksWAL ends a hand-over that has denied clients, and would lose commits.
+var errLacksWAL = errors.New("the last commits have not reached")
 
 // request asks the driver for a hand-over or a forced election.
 type request struct {
@@ -188,7 +193,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
 	if err := h.stopApplication(ctx, r, successors); err != nil {
-		if r.claim != nil { // at once, even if Consul is down
+		if r.claim != nil || errors.Is(err, errLacksWAL) { // at once, even if Consul is down
 			err = errors.Join(err, h.Postgres.AllowClients(ctx, true))
 		}
 		return fmt.Errorf("hand over: %w", err)
@@ -228,7 +233,38 @@ func (h *handOver) stopApplication(ctx context.Context, r request, successors []
 	if err := h.stopLeaderUnits(ctx, r); err != nil {
 		return err
 	}
-	return h.waitForSavedFiles(ctx, r, successors)
+	if err := h.waitForSavedFiles(ctx, r, successors); err != nil {
+		return err
+	}
+	return h.waitForLastCommits(ctx, r, successors)
+}
+
+// waitForLastCommits denies clients and waits until the nodes have all WAL, in sync_mode async. A
+// shutdown of PostgreSQL is killed after stopTimeout, and a node that lags could then still win.
+// A node that fails or shuts down hands over even so.
+func (h *handOver) waitForLastCommits(ctx context.Context, r request, nodes []string) error {
+	if !r.manual && !r.failback || h.view.get().SyncMode() != cluster.Async {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	var end wal.LSN
+	err := h.Postgres.AllowClients(ctx, false)
+	if err == nil {
+		err = wait.Until(ctx, walPoll, func() (bool, error) {
+			db, err := h.Postgres.Observe(ctx)
+			if end = cmp.Or(end, db.Position.LSN); err != nil || end == 0 {
+				return false, err
+			}
+			nodes = without(nodes, db.FlushedUpTo(end)...)
+			return len(nodes) == 0, nil
+		})
+	}
+	if err != nil {
+		return fmt.Errorf("%w %s within %s, so %s stays active; try again when LAG in 'understudy cluster nodes list' is lower: %w",
+			errLacksWAL, strings.Join(nodes, " and "), stopTimeout, h.Node, err)
+	}
+	return nil
 }
 
 // stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.

@@ -17,6 +17,6 @@ const (
 	requestTimeout = 2 * time.Second  // one request to a peer or to Consul
 	actionTimeout  = 20 * time.Second // one action of the driver
 	// stopTimeout bounds a fast shutdown of PostgreSQL. Killing it afterwards loses no
-	// acknowledged commit.
+	// acknowledged commit, except in sync_mode async; see handOver.waitForLastCommits.
 	stopTimeout = 3 * time.Second
 )
