@@ -94,30 +94,41 @@ func TestRemovalChecksTheQuorum(t *testing.T) {
 	r, n2, server := servedRemoval(t, api.Backend{Node: reportingNode{}})
 	n2.Kind = cluster.Manager
 	view.Nodes["n2"] = n2
-	for _, name := range []string{"x", "y"} {
-		view.Nodes[name] = cluster.Node{Name: name, Kind: cluster.Manager}
-	}
-	peers := []map[string]any{{"Node": "n2", "Address": "10.0.0.2:8300"}}
+	view.Nodes["x"] = cluster.Node{Name: "x", Kind: cluster.Manager, Address: "10.0.0.3"}
+	view.Nodes["y"] = cluster.Node{Name: "y", Kind: cluster.Manager, Address: "10.0.0.4"}
+	peers := []map[string]any{{"Node": "n2", "Address": n2.Address + ":8300", "Voter": true}}
+	stored := []cluster.Node{view.Nodes["x"], n2} // the first also answers the read of one key
 	r.Registry = fakeConsul(t, map[string]func() any{
 		"/v1/agent/members":               func() any { return []map[string]any{{"Name": "n2", "Status": 1}} },
 		"/v1/operator/raft/configuration": func() any { return map[string]any{"Servers": peers} },
-		"/v1/kv/":                         func() any { return []any{} },
+		"/v1/kv/": func() any {
+			var pairs []map[string]any
+			for _, n := range stored {
+				value, _ := json.Marshal(n)
+				pairs = append(pairs, map[string]any{"Key": "understudy/nodes/" + n.Name, "Value": value})
+			}
+			return pairs
+		},
 	})
 	// The Consul of x and y has never started.
 	must(t, r.checkQuorum(t.Context(), view, "x"))
 
-	// n2 fails while the removal of x waits.
 	delete(view.Nodes, "y")
 	peers = append(peers, map[string]any{"Node": "x", "Address": "10.0.0.3:8300"})
-	var last string
-	err := r.Remove(t.Context(), view, "x", func(step string, _ bool, _ error) {
-		if last = step; step == "hand over" {
-			server.Close()
+	wantRefusal := func(why string, meanwhile func()) {
+		var last string
+		err := r.Remove(t.Context(), view, "x", func(step string, _ bool, _ error) {
+			if last = step; step == "hand over" {
+				meanwhile()
+			}
+		})
+		if err == nil || !strings.Contains(err.Error(), "would lose its quorum") || last != "write the tombstone" {
+			t.Errorf("%s: got %v at the step %q, want a refusal of the tombstone", why, err, last)
 		}
-	})
-	if err == nil || !strings.Contains(err.Error(), "would lose its quorum") || last != "check Consul's quorum again" {
-		t.Errorf("got %v at the step %q, want a refusal before the tombstone", err, last)
 	}
+	wantRefusal("n2 is removed too, and still runs", func() { stored = stored[:1] })
+	stored = stored[:2]
+	wantRefusal("n2 fails", server.Close)
 }
 
 func TestRepeatedCommandRefusesOtherOptions(t *testing.T) {

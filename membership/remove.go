@@ -48,15 +48,13 @@ func (r Removal) Remove(ctx context.Context, view cluster.View, name string, sho
 	saveFiles := func(ctx context.Context) error { return r.saveFiles(ctx, n) }
 	revoke := step{"revoke its tokens", func(ctx context.Context) error { return unfinished(r.Registry.ACL.Revoke(ctx, name)) }}
 	expel := step{"remove it from Consul", func(ctx context.Context) error { return r.expel(ctx, name) }}
-	checkQuorum := func(ctx context.Context) error { return r.checkQuorum(ctx, view, name) }
 	steps := []step{
-		{"check Consul's quorum", checkQuorum},
+		{"check Consul's quorum", func(ctx context.Context) error { return r.checkQuorum(ctx, view, name) }},
 		{"wait for its files", saveFiles},
 		{"hand over", func(ctx context.Context) error { return r.handOver(ctx, name) }},
 		{"wait for its last files", saveFiles},
 		// A leader that leaves cannot remove itself from Raft. The last server would have no quorum.
 		{"move Consul's leader away", func(ctx context.Context) error { return r.Registry.Raft.TransferFrom(ctx, name) }},
-		{"check Consul's quorum again", checkQuorum}, // the waits can take minutes
 		{"write the tombstone", func(ctx context.Context) error { return r.writeTombstone(ctx, name) }},
 		revoke,
 		{"wait for the node to stop", func(ctx context.Context) error { return r.withdraw(ctx, n) }},
@@ -127,7 +125,8 @@ func (r Removal) answers(ctx context.Context, n cluster.Node) bool {
 	return r.Peers.Ping(ctx, n) == nil
 }
 
-// writeTombstone ends the membership. Without Force, it refuses if that could lose commits.
+// writeTombstone ends the membership. Without Force, it refuses if that could lose commits or
+// Consul's quorum. The earlier steps can take minutes, and another removal may run beside them.
 func (r Removal) writeTombstone(ctx context.Context, name string) error {
 	if r.Force {
 		return r.Registry.Store.RemoveNode(ctx, name, r.By)
@@ -136,7 +135,10 @@ func (r Removal) writeTombstone(ctx context.Context, name string) error {
 		if err := view.CheckRemoval(name); err != nil {
 			return fmt.Errorf("%w; repeat the command when a node is active, or add --force to give up those commits", err)
 		}
-		return nil
+		if err := view.CheckMembers(); err != nil {
+			return err
+		}
+		return r.checkQuorum(ctx, view, name)
 	})
 }
 

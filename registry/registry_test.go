@@ -35,6 +35,7 @@ func TestRegistry(t *testing.T) {
 		{"a pause is kept until it ends", testPause},
 		{"nodes are added, updated and removed", testNodes},
 		{"a node that is elected during its removal stays", testRemovalAfterElection},
+		{"a removal sees one that overtakes it", testRemovalAfterRemoval},
 		{"concurrent updates of a node all count", testConcurrentUpdates},
 		{"the elected key only moves forward", testElected},
 		{"sync set is compare-and-set", testSync},

@@ -181,7 +181,8 @@ func (c *Store) RemoveNode(ctx context.Context, name, by string) error {
 }
 
 // RemoveNodeIf is RemoveNode, unless check returns an error for the current view. If a node is
-// elected before the tombstone is written, check runs again. A nil check allows every removal.
+// elected or a voter is removed before the tombstone is written, check runs again. A nil check
+// allows every removal.
 func (c *Store) RemoveNodeIf(ctx context.Context, name, by string, check func(cluster.View) error) error {
 	doing := "remove node " + name
 	tomb := encode(cluster.Tombstone{Node: name, By: by, At: time.Now().UTC()})
@@ -218,7 +219,7 @@ func (c *Store) RemoveNodeIf(ctx context.Context, name, by string, check func(cl
 }
 
 // checkView runs check on the current view. It returns the operations that make a transaction fail
-// if a node was elected since.
+// if a node was elected since, or a voter was removed.
 func (c *Store) checkView(ctx context.Context, check func(cluster.View) error) ([]*api.KVTxnOp, error) {
 	if check == nil {
 		return nil, nil
@@ -227,7 +228,11 @@ func (c *Store) checkView(ctx context.Context, check func(cluster.View) error) (
 	if err != nil {
 		return nil, err
 	}
-	return []*api.KVTxnOp{unchangedSince(keyElected, view.ElectedIndex)}, check(view)
+	conditions := []*api.KVTxnOp{unchangedSince(keyElected, view.ElectedIndex)}
+	for _, voter := range view.Voters() {
+		conditions = append(conditions, &api.KVTxnOp{Verb: api.KVGet, Key: keyNodes + voter})
+	}
+	return conditions, check(view)
 }
 
 // unchangedSince makes a transaction fail unless key is at index, which is 0 for a missing key.
