@@ -179,12 +179,27 @@ var fileIsGone = regexp.MustCompile(`"Err":2\b|no such file or directory`)
 // IsLocked reports whether a command has failed because another restic has locked the repository.
 func IsLocked(err error) bool { return err != nil && strings.Contains(err.Error(), "already locked") }
 
-// unlocking runs a command that locks the repository. First it removes stale locks, if any are
-// in its way. Another host's lock is stale after 30 minutes. Until then that host may be only cut
-// off, and a deletion would remove the data of its running backup.
+// staleAfter is the age at which restic takes any lock for stale. A running restic renews its lock.
+const staleAfter = 30 * time.Minute
+
+var lockAge = regexp.MustCompile(`lock was created at [^(]*\((\S+) ago\)`)
+
+// isFreshLock reports whether an error names a lock whose restic may still run.
+func isFreshLock(err error) bool {
+	found := lockAge.FindStringSubmatch(err.Error())
+	if found == nil {
+		return false
+	}
+	age, err := time.ParseDuration(found[1])
+	return err == nil && age < staleAfter
+}
+
+// unlocking runs a command that locks the repository. First it removes stale locks, if one is in
+// its way. The host of a fresh lock may be only cut off, and a deletion would remove the data of
+// its running backup. restic's unlock would not spare that lock if both hosts have the same name.
 func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
 	err := r.write(ctx, op)
-	if IsLocked(err) {
+	if IsLocked(err) && !isFreshLock(err) {
 		if err = r.write(ctx, command.Op{Label: "remove stale locks", Argv: []string{"unlock"}}); err == nil {
 			err = r.write(ctx, op)
 		}
