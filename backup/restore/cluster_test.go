@@ -206,3 +206,17 @@ func TestAReplacedRestoreSaysWhatAnotherWouldCost(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+// The node has the restored database then, but may still have the former files.
+func TestNoSnapshotInsideARestore(t *testing.T) {
+	t.Parallel()
+	h := newStandby(t, "127.71.14.9")
+	h.Record.Node.Name = "a"
+	must(t, h.update(t.Context(), 0, func(*cluster.Restore) (*cluster.Restore, error) {
+		return &cluster.Restore{Node: "a", Step: cluster.RestoreFiles}, nil
+	}))
+	_, err := h.CreateSnapshot(t.Context(), filepath.Join(t.TempDir(), "snapshot.zip"))
+	if err == nil || !strings.Contains(err.Error(), "a is restoring") {
+		t.Errorf("got %v, want a refusal that names the restore", err)
+	}
+}

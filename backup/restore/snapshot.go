@@ -145,7 +145,7 @@ func (h *Host) checkSnapshotPaths(file string) error {
 }
 
 // activeEpoch returns the epoch in which this node is active, or 0 on a host without a cluster. It
-// fails on any other member, which may lack commits and files.
+// fails on any other member, which may lack commits and files, and while a restore replaces data.
 func (h *Host) activeEpoch(ctx context.Context) (cluster.Epoch, error) {
 	if h.Registry == nil {
 		return 0, nil
@@ -154,6 +154,8 @@ func (h *Host) activeEpoch(ctx context.Context) (cluster.Epoch, error) {
 	switch active, ok := view.Active(); {
 	case err != nil:
 		return 0, err
+	case view.Restore() != nil && view.Restore().Step != cluster.RestoreStopping:
+		return 0, fmt.Errorf("%s; the files may not match the database until that restore has ended", view.Restore())
 	case !ok:
 		return 0, errors.New("no node is active, so this one may lack commits and files; see 'understudy cluster status'")
 	case active.Name != h.Record.Node.Name:
