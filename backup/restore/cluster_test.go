@@ -220,3 +220,19 @@ func TestNoSnapshotInsideARestore(t *testing.T) {
 		t.Errorf("got %v, want a refusal that names the restore", err)
 	}
 }
+
+// The database reaches a standby long before many files do, and that standby can then be elected.
+func TestRestoreWaitsUntilASuccessorHasTheFiles(t *testing.T) {
+	j := &job{Host: newHost(t)}
+	for _, c := range []struct {
+		active   string
+		complete cluster.Tri
+		waits    bool
+	}{{"a", cluster.No, true}, {"a", cluster.Yes, false}, {j.self(), cluster.No, false}} {
+		r := cluster.Report{Node: c.active, State: cluster.Active, Open: true}
+		r.Files.Complete = c.complete
+		if lag := j.describeLag(r); (lag != "") != c.waits {
+			t.Errorf("%+v: got %q", c, lag)
+		}
+	}
+}

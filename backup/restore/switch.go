@@ -126,15 +126,19 @@ func (j *job) confirmRemovals(ctx context.Context) error {
 
 // waitForStandbys waits until every member that answers has the restored database and files.
 func (j *job) waitForStandbys(ctx context.Context) error {
-	return j.waitForMembers(ctx, func(r cluster.Report) string {
-		switch {
-		case r.State == cluster.WitnessState || r.Open:
-			return ""
-		case r.State != cluster.RunnerState && (!r.Streaming || r.Position.Timeline < j.Timeline):
-			return "is " + string(r.State) + "; --skip-standbys starts the application without waiting"
-		case r.Files.Complete != cluster.Yes:
-			return "lacks files; --skip-standbys starts the application without waiting"
-		}
+	return j.waitForMembers(ctx, j.describeLag)
+}
+
+// describeLag says what a member still lacks, or returns "". After a failover, the active node may
+// lack the restored files too.
+func (j *job) describeLag(r cluster.Report) string {
+	switch {
+	case r.State == cluster.WitnessState || r.Open && r.Node == j.self():
 		return ""
-	})
+	case !r.Open && r.State != cluster.RunnerState && (!r.Streaming || r.Position.Timeline < j.Timeline):
+		return "is " + string(r.State) + "; --skip-standbys starts the application without waiting"
+	case r.Files.Complete != cluster.Yes:
+		return "lacks files; --skip-standbys starts the application without waiting"
+	}
+	return ""
 }
