@@ -86,3 +86,13 @@ func TestALaterDirectoryWithAVersionIsInDoubt(t *testing.T) {
 		}
 	}
 }
+
+// The later directory has brought a file with an mtime from before the time.
+func TestAFileThatADirectoryDisplacesIsInDoubt(t *testing.T) {
+	type files = []cluster.FileVersion
+	_, inDoubt := filesAtMinute20(files{changed(file("/f/a", 1, 0), 1)}, files{changed(file("/f/a/", 26, 0), 26)},
+		files{file("/f/a", 1, 24), file("/f/a/x", 15, 26)})
+	if fmt.Sprint(inDoubt) != "[/f/a]" {
+		t.Errorf("%v are in doubt, want /f/a", inDoubt)
+	}
+}

@@ -58,9 +58,14 @@ func FilesAt(at time.Time, before, after Listing, versions Versions) (files []cl
 		}
 	}
 	addParents(chosen, known)
+	for name := range certain {
+		if chosen[name].Mode.IsDir() { // a directory has displaced it
+			inDoubt = append(inDoubt, name)
+		}
+	}
 	inDoubt = append(inDoubt, undatedDirs(chosen, known)...)
 	slices.Sort(inDoubt)
-	return sortedByPath(chosen), inDoubt
+	return sortedByPath(chosen), slices.Compact(inDoubt)
 }
 
 // withoutLaterCopy leaves out an old file that mv or cp -p seems to have brought after the time. It
