@@ -153,21 +153,13 @@ func readTokenFromInput(c *urfave.Context) (string, error) {
 	if in, ok := c.App.Reader.(*os.File); ok && term.IsTerminal(int(in.Fd())) {
 		fmt.Fprint(c.App.ErrWriter, "Join token: ")
 	}
-	read := make(chan *bufio.Scanner, 1)
-	go func() {
+	return readUntilDone(c, func() (string, error) {
 		lines := bufio.NewScanner(c.App.Reader)
-		lines.Scan()
-		read <- lines
-	}()
-	select {
-	case <-c.Done():
-		return "", c.Err()
-	case line := <-read:
-		if err := line.Err(); err != nil {
-			return "", fmt.Errorf("read the join token from standard input: %w", err)
+		if !lines.Scan() && lines.Err() != nil {
+			return "", fmt.Errorf("read the join token from standard input: %w", lines.Err())
 		}
-		return line.Text(), nil
-	}
+		return lines.Text(), nil
+	})
 }
 
 // tokenRow is a token without its secret.

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	urfave "github.com/urfave/cli/v2"
 	"golang.org/x/term"
@@ -65,7 +66,7 @@ func setUser(c *urfave.Context, m *member, args []string) (err error) {
 			return err
 		}
 	}
-	if len(secret) < password.MinLength {
+	if utf8.RuneCountInString(secret) < password.MinLength {
 		return usagef("a password needs at least %d characters", password.MinLength)
 	}
 	user.Hash = password.Hash(secret)
@@ -108,16 +109,43 @@ func removeUser(c *urfave.Context, m *member, args []string) error {
 }
 
 // askPassword reads a password from the terminal without showing it, or else a line of input.
+// Ctrl-C interrupts it.
 func askPassword(c *urfave.Context, user string) (string, error) {
 	if f, ok := c.App.Reader.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
+		terminal := int(f.Fd())
+		before, err := term.GetState(terminal)
+		if err != nil {
+			return "", err
+		}
+		defer func() { _ = term.Restore(terminal, before) }() // an interrupted read leaves the echo off
 		fmt.Fprintf(c.App.ErrWriter, "Password for %s: ", user)
 		defer fmt.Fprintln(c.App.ErrWriter)
-		secret, err := term.ReadPassword(int(f.Fd()))
-		return string(secret), err
+		return readUntilDone(c, func() (string, error) {
+			secret, err := term.ReadPassword(terminal)
+			return string(secret), err
+		})
 	}
-	line, err := bufio.NewReader(c.App.Reader).ReadString('\n')
+	line, err := readUntilDone(c, func() (string, error) { return bufio.NewReader(c.App.Reader).ReadString('\n') })
 	if line == "" {
 		return "", fmt.Errorf("read the password from standard input: %w", err)
 	}
 	return strings.TrimRight(line, "\r\n"), nil
+}
+
+// readUntilDone returns the result of read, or fails when the command is interrupted. The read then
+// continues until the program exits.
+func readUntilDone(c *urfave.Context, read func() (string, error)) (string, error) {
+	var text string
+	ended := make(chan error, 1)
+	go func() {
+		var err error
+		text, err = read()
+		ended <- err
+	}()
+	select {
+	case <-c.Done():
+		return "", c.Err()
+	case err := <-ended:
+		return text, err
+	}
 }
