@@ -195,6 +195,31 @@ func TestASparseFileOf10GB(t *testing.T) {
 	}
 }
 
+// Such a file costs the application nothing, but the list of its blocks would not fit in memory.
+func TestAHugeSparseFileIsRefused(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, s := newTestNodes(t, "a", "b")
+	a, b := s[0], s[1]
+	mount(t, a.path("."), 0, "size=1m") // ext4 has no such files
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.write("huge", "old")
+	a.sendTo(b)
+	must(t, os.Truncate(a.path("huge"), 1<<62))
+	eventually(t, "a has a problem", func() bool { return strings.HasSuffix(a.report().Problem, "file too large") })
+	if a.wait(time.Second, b) == nil {
+		t.Error("a wait has skipped the file")
+	}
+	a.write("small", "arrives")
+	allHave(t, map[string]string{"huge": "old", "small": "arrives"}, b)
+	must(t, os.Remove(a.path("huge")))
+	eventually(t, "the problem has ended", func() bool { return a.report().Problem == "" })
+	allHave(t, a.contents(), b)
+}
+
 func TestAMassRemovalIsHeld(t *testing.T) {
 	st, a, b := pair(t)
 	a.writeMany("uploads", 120)

@@ -74,6 +74,10 @@ var errOtherFileSystem = errors.New("it is another file system; mount it elsewhe
 // errChanged means that a file has shrunk, or is no regular file any more, since the scan found it.
 var errChanged = errors.New("it changed while it was being read")
 
+// maxFileSize is the limit of ext4. Other file systems let any user create a sparse file of
+// exabytes. The list of its blocks would not fit in memory.
+const maxFileSize = 16 << 40
+
 // maxRetries is how often one scan returns to a file after errChanged. A wait does not cover the
 // next scan. But a file that shrinks all the time must not keep this one from ending.
 const maxRetries = 3
@@ -296,6 +300,8 @@ func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 		f.ignored = s.patterns.Ignores(f.name, f.old.IsDir())
 	case info.Mode.IsDir():
 		f.content.Kind = replica.Dir
+	case info.Size > maxFileSize:
+		return syscall.EFBIG
 	case f.isLarge() && !s.hashLarge:
 		s.forLarge[f.name] |= f.flags
 		return nil
