@@ -124,6 +124,11 @@ func (l *leaderLock) reacquire(ctx context.Context, epoch cluster.Epoch, checksM
 	if !open || last.Node != l.Node || last.Epoch != epoch || state.LockEpoch != epoch || db.Position.Timeline != last.Timeline {
 		return nil, errors.New("retake the lock: it was last held for another epoch, or PostgreSQL is closed or on another timeline")
 	}
+	if last.HandingOver { // it may have denied clients, and markReady will not see its mark
+		if err := l.Postgres.AllowClients(ctx, true); err != nil {
+			return nil, err
+		}
+	}
 	value := cluster.Leader{Node: l.Node, Epoch: epoch, Ready: true, Timeline: last.Timeline, Origins: last.Origins}
 	lease, err := l.Locks.Acquire(ctx, value, l.ttl(), false)
 	if err != nil {
