@@ -206,7 +206,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	h.lease.release(ctx)
 	h.Hold(time.Time{}) // now, so that the address is free when the successor asks for it
 	if err := h.electSuccessor(ctx, r, began); err != nil {
-		if state.Paused { // then the driver does not start it
+		if h.view.get().Paused() { // then the driver does not start it; the pause may be new
 			err = errors.Join(err, h.db.start(ctx))
 		}
 		return fmt.Errorf("hand over: %w; an ordinary election follows", err)
@@ -249,6 +249,7 @@ func (h *handOver) waitForLastCommits(ctx context.Context, r request, nodes []st
 	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
 	var end wal.LSN
+	lagging := nodes
 	err := h.Postgres.AllowClients(ctx, false)
 	if err == nil {
 		err = wait.Until(ctx, walPoll, func() (bool, error) {
@@ -256,15 +257,19 @@ func (h *handOver) waitForLastCommits(ctx context.Context, r request, nodes []st
 			if end = cmp.Or(end, db.Position.LSN); err != nil || end == 0 {
 				return false, err
 			}
-			nodes = without(nodes, db.FlushedUpTo(end)...)
-			return len(nodes) == 0, nil
+			lagging = without(lagging, db.FlushedUpTo(end)...)
+			return len(lagging) == 0, nil
 		})
 	}
-	if err != nil {
-		return fmt.Errorf("%w %s within %s, so %s stays active; try again when LAG in 'understudy cluster nodes list' is lower: %w",
-			errLacksWAL, strings.Join(nodes, " and "), stopTimeout, h.Node, err)
+	if err == nil {
+		return nil
 	}
-	return nil
+	advice := "try again when LAG in 'understudy cluster nodes list' is lower"
+	if others := without(nodes, lagging...); len(others) > 0 {
+		advice += ", or run 'understudy cluster set-active " + others[0] + "'"
+	}
+	return fmt.Errorf("%w %s within %s, so %s stays active; %s: %w",
+		errLacksWAL, strings.Join(lagging, " and "), stopTimeout, h.Node, advice, err)
 }
 
 // stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.

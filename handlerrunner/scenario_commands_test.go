@@ -96,6 +96,17 @@ var slowCommands = map[string]func(*world, *host, []string) error{
 		w.asked.Go(func() { _ = h.handler.HandOver(w.ctx, args[0], "asked for", false) })
 		return nil
 	},
+	"step-aside": func(w *world, h *host, _ []string) error { // as for its removal; does not wait
+		w.asked.Go(func() {
+			err := h.handler.HandOver(w.ctx, "", "asked for", false)
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			if err != nil {
+				w.note("", "refused: %v", err)
+			}
+		})
+		return nil
+	},
 	"shut-down": func(_ *world, h *host, _ []string) error { // a clean shutdown of the host
 		h.handler.PrepareShutdown(h.w.ctx, true)
 		h.w.mu.Lock()
