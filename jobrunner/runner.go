@@ -5,6 +5,7 @@
 package jobrunner
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -150,6 +151,7 @@ func (r *Runner) report(ctx context.Context) cluster.JobsReport {
 			report.Problem = d.stuck(report.Jobs)
 		}
 	}
+	report.Problem = cmp.Or(report.Problem, r.missing())
 	report.At = time.Now()
 	return report
 }

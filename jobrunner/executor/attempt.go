@@ -99,6 +99,9 @@ func (a *attempt) execute(job config.Job, env []string, parent string) jobs.Resu
 
 	group, err := startIn(parent, cmd)
 	defer group.remove()
+	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) { // the fault is this node's, so the job can wait
+		return jobs.Result{Outcome: jobs.NotStarted, Detail: fmt.Sprintf("in the directory %s: %v", job.Directory, err)}
+	}
 	if err != nil {
 		return jobs.Result{Outcome: jobs.Failure, Detail: err.Error()}
 	}

@@ -3,6 +3,7 @@ package executor
 import (
 	"bytes"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -77,6 +78,29 @@ func TestCallersAreNotTrusted(t *testing.T) {
 		r, output := finish(t, e, o)
 		if left, _ := os.ReadDir(e.dir); r.Result.Outcome == jobs.Success || output != "" || len(left) > 0 {
 			t.Errorf("%+v: %+v, %q, %v", o, r.Result, output, left)
+		}
+	}
+}
+
+// Otherwise one node that lacks the program would fail every job in the queue.
+func TestAJobWaitsForItsProgram(t *testing.T) {
+	plain := filepath.Join(t.TempDir(), "plain")
+	if err := os.WriteFile(plain, nil, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []struct {
+		command, directory string
+		want               jobs.Outcome
+	}{
+		{"/missing", "/", jobs.NotStarted},
+		{plain, "/", jobs.NotStarted},
+		{"/bin/true", "/missing", jobs.NotStarted},
+		{"/bin/false", "/", jobs.Failure},
+	} {
+		e, o := start(t, "", time.Minute, nil)
+		e.declared = config.Jobs{{Name: "job", Command: []string{c.command}, Directory: c.directory, Timeout: time.Hour, Concurrency: 1}}.Find
+		if r, _ := finish(t, e, o); r.Result.Outcome != c.want {
+			t.Errorf("%+v: got %+v", c, r.Result)
 		}
 	}
 }
