@@ -19,6 +19,8 @@ type Vitals struct {
 	ConfigProblem string `json:"config_problem,omitempty"`
 	// Folders are those that understudy.yaml lists now, as in FilesReport.
 	Folders map[string][]string `json:"folders,omitempty"`
+	// StatusPort is the port of status.listen in understudy.yaml now, or 0 if that is unknown.
+	StatusPort int `json:"status_port,omitempty"`
 
 	// UnreadableKey names a file in cluster-ssl without which a daemon could not start again.
 	UnreadableKey string `json:"unreadable_key,omitempty"`

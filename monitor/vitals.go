@@ -27,6 +27,7 @@ const measureEvery = 4 * time.Second
 type vitals struct {
 	host *node.Host
 	last cluster.Vitals
+	conf *config.Config // as readConfig last found it; nil if it was unusable
 
 	probes  []*diskProbe
 	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
@@ -46,9 +47,13 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		return
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
-		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(), Jobs: v.jobs(),
+		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(),
 		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
+	v.last.Jobs = v.jobs()
+	if v.conf != nil {
+		v.last.StatusPort = v.conf.StatusPort()
+	}
 	v.last.UnreadableKey, v.last.NoCAKey, v.last.RenewalStuck = v.unreadableKey(), v.lacksCAKey(), v.isRenewalStuck()
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
@@ -89,6 +94,7 @@ func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 // leaves out the parser's message. That could quote a secret, and all nodes read this.
 func (v *vitals) readConfig() (folders map[string][]string, problem string) {
 	conf, err := config.LoadFor(v.host.Layout.Root, v.host.Record.Node.PostgresVer)
+	v.conf = nil
 	switch {
 	case errors.Is(err, os.ErrNotExist):
 		return nil, "is missing"
@@ -97,7 +103,7 @@ func (v *vitals) readConfig() (folders map[string][]string, problem string) {
 	case err != nil:
 		return nil, "is invalid"
 	}
-	folders = map[string][]string{}
+	v.conf, folders = &conf, map[string][]string{}
 	for _, f := range conf.Files {
 		folders[string(v.host.Layout.FilePath(f.Path))] = f.Ignore
 	}
@@ -133,6 +139,10 @@ func (v *vitals) jobs() cluster.JobsReport {
 	}
 	if report.Declared != "" && time.Since(report.At) > config.StaleAfter {
 		return cluster.JobsReport{Declared: report.Declared, Problem: "job-runner does not work"}
+	}
+	// Executors read the file again, so an edit works here although Declared does not show it.
+	if report.Problem == "" && v.conf != nil && v.conf.JobsChecksum() != report.Declared {
+		report.Problem = "job-runner has not read the current jobs: in understudy.yaml; restart understudy-job-runner"
 	}
 	return report
 }

@@ -166,3 +166,27 @@ func TestAChangedPortIsReported(t *testing.T) {
 		}
 	}
 }
+
+// The executors follow understudy.yaml at once, but the managers compare what job-runner has read.
+func TestJobsThatJobRunnerHasNotReadAreReported(t *testing.T) {
+	const declared = "jobs: [{name: mail, command: [/bin/true]}]"
+	for _, c := range []struct{ read, now, want string }{
+		{declared, declared, ""},
+		{declared, "jobs: [{name: mail, command: [/bin/false]}]", "restart"},
+		{"{}", declared, "restart"},
+		{declared, "sevrices: {}", ""},
+	} {
+		v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+		l := v.host.Layout
+		err := errors.Join(os.MkdirAll(filepath.Dir(l.Config), 0o755), os.MkdirAll(l.Run, 0o755), os.WriteFile(l.Config, []byte(c.read), 0o644))
+		read, loadErr := config.Load(l.Root)
+		report := cluster.JobsReport{At: time.Now(), Declared: read.JobsChecksum()}
+		if err := errors.Join(err, loadErr, statefile.Write(l.Jobs(), report), os.WriteFile(l.Config, []byte(c.now), 0o644)); err != nil {
+			t.Fatal(err)
+		}
+		v.readConfig()
+		if got := v.jobs().Problem; !strings.Contains(got, c.want) || c.want == "" && got != "" {
+			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}

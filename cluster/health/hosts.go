@@ -65,6 +65,11 @@ func (j *judge) host(n Node) {
 		j.add(Config, n.Name, Warning, "Repair it before that host or a daemon restarts. 'understudy doctor' there names an invalid line or a missing drop-in.",
 			"understudy.yaml on %s %s, so the daemons would not work after a restart", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
 	}
+	if n.Kind == cluster.Manager && v.StatusPort != 0 && v.StatusPort != n.Ports.Status {
+		j.add(Config, n.Name, Warning, "Change the port back, and restart understudy-handler-runner there. Or remove the node, and join it again.",
+			"status.listen on %s has the port %d, but haproxy-config and redirects use %d, so clients may not reach that node while it is active",
+			n.Name, v.StatusPort, n.Ports.Status).addCauses("status.listen")
+	}
 	j.disks(n)
 	renew := "Run 'understudy certs rotate'."
 	if v.CertExpires.Equal(v.CAExpires) { // no certificate outlasts its CA
