@@ -3,6 +3,7 @@ package restic
 import (
 	"errors"
 	"os/exec"
+	"strings"
 	"testing"
 )
 
@@ -19,13 +20,14 @@ func TestAFreshLockStaysWhateverHostItNames(t *testing.T) {
 	must(t, errors.Join(err, other.Process.Kill()))
 	_ = other.Wait() // it reports the signal
 
-	if err := r.Delete(t.Context(), func(string) {}, "abcdef01"); !IsLocked(err) {
-		t.Errorf("got %v, want an error that names the lock", err)
+	if err := r.Delete(t.Context(), func(string) {}, "abcdef01"); !IsLocked(err) || !strings.Contains(err.Error(), "do not remove") {
+		t.Errorf("got %v, want an error that names the lock, and advises to wait", err)
 	}
 }
 
 func TestAnOldLockIsNotFresh(t *testing.T) {
-	for age, want := range map[string]bool{"5.85s": true, "29m59s": true, "-2h0m0s": true, "30m0.1s": false, "26h3m1s": false} {
+	for age, want := range map[string]bool{"5.85s": true, "29m59s": true, "-1m2s": true, "30m0.1s": false, "26h3m1s": false,
+		"-8760h0m0s": false} {
 		err := errors.New("repository is already locked by PID 7 on vm by postgres (UID 101, GID 104); " +
 			"lock was created at 2026-12-24 17:00:00 (" + age + " ago); storage ID 5c819bb0")
 		if got := isFreshLock(err); got != want {

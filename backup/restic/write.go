@@ -184,14 +184,15 @@ const staleAfter = 30 * time.Minute
 
 var lockAge = regexp.MustCompile(`lock was created at [^(]*\((\S+) ago\)`)
 
-// isFreshLock reports whether an error names a lock whose restic may still run.
+// isFreshLock reports whether an error names a lock whose restic may still run. A date far in the
+// future comes from a wrong clock, and would keep the lock until then.
 func isFreshLock(err error) bool {
 	found := lockAge.FindStringSubmatch(err.Error())
 	if found == nil {
 		return false
 	}
 	age, err := time.ParseDuration(found[1])
-	return err == nil && age < staleAfter
+	return err == nil && age.Abs() < staleAfter
 }
 
 // unlocking runs a command that locks the repository. First it removes stale locks, if one is in
@@ -203,6 +204,9 @@ func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
 		if err = r.write(ctx, command.Op{Label: "remove stale locks", Argv: []string{"unlock"}}); err == nil {
 			err = r.write(ctx, op)
 		}
+	}
+	if IsLocked(err) && isFreshLock(err) { // restic's own advice is to unlock
+		return fmt.Errorf("%w; but do not remove this one: it ends with its command, or 30 minutes after that was killed", err)
 	}
 	return err
 }
