@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
@@ -272,6 +273,9 @@ func withHowToContinue(c *urfave.Context, err error, h *restore.Host, command st
 	switch p, _ := h.Unfinished(); {
 	case p == nil:
 		return err
+	case errors.Is(err, restore.ErrElsewhere): // --cancel now would end that restore
+		return fmt.Errorf("%w\nThis command has changed no data. When that restore has ended, "+
+			"run 'understudy restore --cancel' here to delete what this one has prepared.", err)
 	case !h.IsStopped(c.Context):
 		return fmt.Errorf("%w\nNo data was changed. Continue with '%s', or give up with 'understudy restore --cancel'.", err, command)
 	}

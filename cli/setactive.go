@@ -48,11 +48,8 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 	switch {
 	case err != nil && c.Bool("allow-data-loss"):
 		step, name = func() error { return m.peers.Force(ctx, view.Nodes[target]) }, "promote "+target+" and allow data loss"
-	case err != nil && view.Paused():
-		return err
 	case err != nil:
-		return fmt.Errorf("%w\nThe cluster elects a node when enough members are reachable. "+
-			"If the missing members are permanently lost, add --allow-data-loss to promote %s anyway", err, target)
+		return withHowToPromote(err, view, target)
 	case from.Name == target:
 		fmt.Fprintf(out(c), "%s is the active node already\n", target)
 		return nil
@@ -81,6 +78,18 @@ func setActive(c *urfave.Context, m *member, args []string) error {
 		fmt.Fprintf(out(c), "%s is the preferred primary and becomes active again when it is healthy; see 'understudy cluster options list'\n", p)
 	}
 	return nil
+}
+
+// withHowToPromote adds advice to the error that no node is active.
+func withHowToPromote(err error, view cluster.View, target string) error {
+	if view.Paused() {
+		return err
+	}
+	if r := view.Restore(); r != nil {
+		return fmt.Errorf("%w\n%s. Wait for that restore. If it was interrupted, run 'understudy restore --yes' on %s", err, r, r.Node)
+	}
+	return fmt.Errorf("%w\nThe cluster elects a node when enough members are reachable. "+
+		"If the missing members are permanently lost, add --allow-data-loss to promote %s anyway", err, target)
 }
 
 // failbackTarget returns the preferred primary if it can become active by itself, or "".

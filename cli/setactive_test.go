@@ -34,3 +34,15 @@ func TestNoFailbackIsPromisedToANodeThatCannotBeActive(t *testing.T) {
 		}
 	}
 }
+
+func TestNoAdviceToLoseDataWhileARestorePromotesItsNode(t *testing.T) {
+	for restore, want := range map[*cluster.Restore]string{
+		nil: "add --allow-data-loss", {Node: "alpha", Step: cluster.RestoreFiles}: "'understudy restore --yes' on alpha",
+	} {
+		view := cluster.View{Info: &cluster.Info{Restore: restore}}
+		_, err := active(view)
+		if got := withHowToPromote(err, view, "beta").Error(); !strings.Contains(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

@@ -38,6 +38,9 @@ const (
 	backUpTimeout = 5 * time.Minute
 )
 
+// ErrElsewhere means that another manager has begun a restore, and still answers.
+var ErrElsewhere = errors.New("another restore is under way")
+
 func (j *job) self() string { return j.Record.Node.Name }
 
 func (j *job) inCluster(skipStandbys bool) []step {
@@ -83,7 +86,7 @@ func (j *job) checkCluster(ctx context.Context) error {
 		return fmt.Errorf("%s has no_failover set, and a restore makes its node active; run the command on another manager", j.self())
 	case other != nil && !isOurs:
 		if _, ok := j.report(ctx, view.Nodes[other.Node]); ok {
-			return fmt.Errorf("%s; continue there with 'understudy restore --yes'", other)
+			return fmt.Errorf("%w: %s; if that was interrupted, continue there with 'understudy restore --yes'", ErrElsewhere, other)
 		}
 	}
 	if own, _ := j.report(ctx, j.Record.Node); own.State == cluster.Rejoining && view.Leader.Held {
