@@ -103,6 +103,9 @@ func (v *vitals) readConfig() (folders map[string][]string, problem string) {
 	case err != nil:
 		return nil, "is invalid"
 	}
+	if v.host.Record.Node.Kind == cluster.Witness {
+		conf = conf.ForWitness()
+	}
 	v.conf, folders = &conf, map[string][]string{}
 	for _, f := range conf.Files {
 		folders[string(v.host.Layout.FilePath(f.Path))] = f.Ignore

@@ -190,3 +190,16 @@ func TestJobsThatJobRunnerHasNotReadAreReported(t *testing.T) {
 		}
 	}
 }
+
+// A witness may have the same understudy.yaml as the managers, but it has no job-runner.
+func TestAWitnessIgnoresJobs(t *testing.T) {
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	v.host.Record.Node.Kind = cluster.Witness
+	file := v.host.Layout.Config
+	if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte("jobs: [{name: mail, command: [/bin/true]}]"), 0o644)); err != nil {
+		t.Fatal(err)
+	}
+	if _, problem := v.readConfig(); problem != "" || v.jobs().Problem != "" {
+		t.Errorf("got %q and %q", problem, v.jobs().Problem)
+	}
+}
