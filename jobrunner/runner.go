@@ -7,6 +7,7 @@ package jobrunner
 import (
 	"cmp"
 	"context"
+	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -38,17 +39,19 @@ type Runner struct {
 	peers   *api.Client
 	journal Journal
 	local   *executors
+	stat    func(string) (os.FileInfo, error)
 
 	view       atomic.Pointer[cluster.View]
 	elected    chan struct{} // wakes the loop that asks for the lease
 	dispatcher atomic.Pointer[dispatcher]
 	problem    atomic.Pointer[string] // why the active node has no dispatcher
+	lacks      atomic.Pointer[string] // set by watchMissing
 }
 
 // New returns the Runner of a host.
 func New(host *node.Host, journal Journal) (*Runner, error) {
 	peers, err := host.Peers()
-	r := &Runner{host: host, self: host.Record.Node, peers: peers, journal: journal, local: newExecutors(host), elected: make(chan struct{}, 1)}
+	r := &Runner{host: host, self: host.Record.Node, peers: peers, journal: journal, local: newExecutors(host), stat: os.Stat, elected: make(chan struct{}, 1)}
 	r.view.Store(&cluster.View{})
 	r.problem.Store(new(""))
 	return r, err
@@ -65,6 +68,7 @@ func (r *Runner) Run(ctx context.Context) error {
 	if len(r.host.Config.Jobs) == 0 {
 		return statefile.Write(r.host.Layout.Jobs(), cluster.JobsReport{})
 	}
+	go r.watchMissing(ctx) // nothing waits for it, because a mount may hang
 	var all sync.WaitGroup
 	defer all.Wait()
 	all.Go(func() {
@@ -151,7 +155,9 @@ func (r *Runner) report(ctx context.Context) cluster.JobsReport {
 			report.Problem = d.stuck(report.Jobs)
 		}
 	}
-	report.Problem = cmp.Or(report.Problem, r.missing())
+	if lacks := r.lacks.Load(); lacks != nil {
+		report.Problem = cmp.Or(report.Problem, *lacks)
+	}
 	report.At = time.Now()
 	return report
 }
