@@ -72,10 +72,14 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 			got.OutOfWAL = true
 		} else if complaint == "" && isReplayFailure(line) {
 			complaint = line
+		} else if strings.HasSuffix(complaint, ":") { // the cause is on the next line
+			complaint += " " + line
 		}
 	}}
 	before, _ := s.Data.ControlData(ctx) // run reports the error
-	err = s.run(ctx, op, append(settings, setting{"restore_command", r.Command}, setting{"recovery_target_timeline", strconv.Itoa(int(r.Timeline))}), do)
+	// A failed fetch ends recovery. With prefetching, that could be the segment after the target.
+	err = s.run(ctx, op, append(settings, setting{"restore_command", r.Command}, setting{"recovery_prefetch", "off"},
+		setting{"recovery_target_timeline", strconv.Itoa(int(r.Timeline))}), do)
 	if errors.Is(err, ErrNoSpace) { // any complaint is a result of the shutdown
 		return got, err
 	}

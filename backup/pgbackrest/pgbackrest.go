@@ -84,7 +84,11 @@ func (r *Repository) Env() []string {
 
 // RestoreCommand is PostgreSQL's restore_command. It fetches no history file, so that recovery
 // knows only those that the caller has put into pg_wal.
-const RestoreCommand = `case %f in *.history) exit 1;; esac; ` + Program + ` --no-config --pg1-path="$PWD" archive-get %f "%p"`
+//
+// pgBackRest exits with 1 only if the archive lacks the file. PostgreSQL takes every status up to
+// 125 for that, and would then replay the former timeline's segment of the same number.
+const RestoreCommand = `case %f in *.history) exit 1;; esac; ` + Program + ` --no-config --pg1-path="$PWD" archive-get %f "%p"; ` +
+	`case $? in 0) ;; 1) exit 1;; *) exit 126;; esac`
 
 // run runs pgBackRest. op.Argv holds only the arguments.
 func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
