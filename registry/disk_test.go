@@ -3,6 +3,7 @@ package registry_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
@@ -126,6 +128,31 @@ func TestIndexesShowAServerThatCannotWrite(t *testing.T) {
 	waitUntilBehind(true)
 	check(t, os.Remove(filler))
 	waitUntilBehind(false)
+}
+
+// Without an edit in packaging/build-consul, a refused entry can block the leader's pipeline to that
+// server for good. That is a race, so the test has several rounds. A limit on the size of files
+// stands in for a full disk.
+func TestFollowerCatchesUpAfterFailedWrites(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	leader, others := startLeaderOn(ctx, t, t.TempDir(), "127.10.57.1", "127.10.57.2", "127.10.57.3")
+	follower, kv := others[0], kvOf(t, leader)
+	limitFiles := func(size uint64) {
+		check(t, unix.Prlimit(follower.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{Cur: size, Max: unix.RLIM_INFINITY}, nil))
+	}
+	for round := range 12 {
+		limitFiles(1)
+		follower.Signal(syscall.SIGSTOP) // so that the entries queue up
+		for range 3 {
+			_, _ = kv.Put(&api.KVPair{Key: "test/refused"}, nil) // fails during an election
+		}
+		follower.Signal(syscall.SIGCONT)
+		check(t, wait.Sleep(ctx, 50*time.Millisecond))
+		limitFiles(unix.RLIM_INFINITY)
+		writeKey(ctx, t, fmt.Sprint("test/round-", round), leader, follower)
+	}
 }
 
 // fillDisk fills a smallDisk that a server runs on, and returns the file that takes the room.
