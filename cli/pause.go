@@ -50,7 +50,8 @@ func (m *member) checkMayResume(ctx context.Context, view cluster.View) error {
 	return nil
 }
 
-// changePause stores a pause, or ends it if p is nil. It waits until all managers have seen that.
+// changePause stores a pause, or ends it if p is nil. It waits until all managers have seen that,
+// also if an earlier command has made the change.
 func changePause(c *urfave.Context, m *member, p *cluster.Pause) error {
 	view, err := m.view(c.Context)
 	if err != nil {
@@ -77,10 +78,8 @@ func changePause(c *urfave.Context, m *member, p *cluster.Pause) error {
 		kind, message, unchanged = cluster.EventResume, "the cluster has resumed", "the cluster was not paused"
 	}
 	if !changed {
-		fmt.Fprintln(out(c), unchanged)
-		return nil
-	}
-	if err := m.recordEvent(c.Context, kind, message, nil); err != nil {
+		message = unchanged
+	} else if err := m.recordEvent(c.Context, kind, message, nil); err != nil {
 		return err
 	}
 	if late := m.unconfirmed(c.Context, view, view.Managers(), func(r cluster.Report) bool { return r.Paused == (p != nil) }); len(late) > 0 {
