@@ -130,9 +130,9 @@ func TestIndexesShowAServerThatCannotWrite(t *testing.T) {
 	waitUntilBehind(false)
 }
 
-// Without an edit in packaging/build-consul, a refused entry can block the leader's pipeline to that
-// server for good. That is a race, so the test has several rounds. A limit on the size of files
-// stands in for a full disk.
+// Without an edit in packaging/build-consul, a refused entry can block the leader's pipeline to
+// that server for good. That is a race, so the test has several rounds. A limit on the size of
+// files stands in for a full disk.
 func TestFollowerCatchesUpAfterFailedWrites(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
