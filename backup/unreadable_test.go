@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // makeUnreadable lets every fetch of an archived segment fail, as an outage of the repository does.
@@ -53,5 +54,18 @@ func TestRestoreStopsAtAnUnreadableSegment(t *testing.T) {
 	}
 	if rows, err := n.restoreRows(t, early); rows != "first" {
 		t.Errorf("before that segment: got %q (%v), want the first row", rows, err)
+	}
+
+	// If the whole repository is away, pgBackRest's own error names no segment.
+	point, err := n.repo.Find(ctx, early, nil)
+	must(t, err)
+	infos, err := filepath.Glob(filepath.Join(n.repo.Database.Path, "archive/*/archive.info*"))
+	must(t, err)
+	for _, info := range infos {
+		must(t, os.Chmod(info, 0))
+	}
+	_, _, err = point.RestoreDatabase(ctx, n.pg, filepath.Join(pgtest.Dir(t), "restored"), 1000, func(string) {})
+	if err == nil || !strings.Contains(err.Error(), `could not restore file "0000`) {
+		t.Errorf("without a repository: got %v, want an error that names the segment", err)
 	}
 }

@@ -43,9 +43,10 @@ type Recovered struct {
 }
 
 var (
-	logRestored   = regexp.MustCompile(`restored log file "(\w+)"`)
-	logLastCommit = regexp.MustCompile(`last completed transaction was at log time (.*)`)
-	logRedoDone   = regexp.MustCompile(`redo done at (\w+/\w+)`)
+	logRestored    = regexp.MustCompile(`restored log file "(\w+)"`)
+	logLastCommit  = regexp.MustCompile(`last completed transaction was at log time (.*)`)
+	logFetchFailed = regexp.MustCompile(`could not restore file "\w+" from archive`)
+	logRedoDone    = regexp.MustCompile(`redo done at (\w+/\w+)`)
 )
 
 // recover is run in archive recovery.
@@ -74,6 +75,8 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 			complaint = line
 		} else if strings.HasSuffix(complaint, ":") { // the cause is on the next line
 			complaint += " " + line
+		} else if fetch := logFetchFailed.FindString(line); fetch != "" { // pgBackRest may not name the segment
+			complaint = fetch + ": " + complaint
 		}
 	}}
 	before, _ := s.Data.ControlData(ctx) // run reports the error
