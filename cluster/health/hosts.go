@@ -129,7 +129,7 @@ func (j *judge) expiry(node, what string, at time.Time, remedy string) {
 		severity = Critical
 	}
 	if !at.IsZero() && left < expiresSoon {
-		j.add(Certificate, node, severity, remedy, "%s expires on %s", what, at.Format(time.DateOnly))
+		j.add(Certificate, node, severity, remedy, "%s expires on %s", what, at.Format(time.DateOnly)).addCauses("expiry")
 	}
 }
 
