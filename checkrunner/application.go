@@ -44,7 +44,7 @@ func newAppCheck(c config.Check) *appCheck {
 }
 
 // appResults returns the latest result of each application check.
-func (r *runner) appResults() (all cluster.AppChecks) {
+func (r *checkRunner) appResults() (all cluster.AppChecks) {
 	for _, c := range r.appChecks {
 		c.mu.Lock()
 		all = append(all, c.result)
@@ -54,7 +54,7 @@ func (r *runner) appResults() (all cluster.AppChecks) {
 }
 
 // kickAppChecks restarts the attempts of a unit's checks, or of all checks if unit is empty.
-func (r *runner) kickAppChecks(unit string) {
+func (r *checkRunner) kickAppChecks(unit string) {
 	for _, c := range r.appChecks {
 		if unit == "" || unit == c.Unit {
 			wait.Wake(c.kick)
@@ -63,7 +63,7 @@ func (r *runner) kickAppChecks(unit string) {
 }
 
 // appLoop tries one application check until ctx ends.
-func (r *runner) appLoop(ctx context.Context, c *appCheck) {
+func (r *checkRunner) appLoop(ctx context.Context, c *appCheck) {
 	h, lastRestarts := appHistory{AppCheck: c.result}, 0
 	for ctx.Err() == nil {
 		began, view := time.Now(), r.situation.Load().view
@@ -96,7 +96,7 @@ func (r *runner) appLoop(ctx context.Context, c *appCheck) {
 
 // unitStarted returns when a unit started and its restarts, or the last values if the unit manager
 // does not answer.
-func (r *runner) unitStarted(ctx context.Context, unit string, last time.Time, lastRestarts int) (time.Time, int) {
+func (r *checkRunner) unitStarted(ctx context.Context, unit string, last time.Time, lastRestarts int) (time.Time, int) {
 	ctx, cancel := context.WithTimeout(ctx, postTimeout)
 	defer cancel()
 	started, restarts, err := r.Application.Started(ctx, unit)
@@ -108,7 +108,7 @@ func (r *runner) unitStarted(ctx context.Context, unit string, last time.Time, l
 
 // attempt tries a check once. A kick ends the attempt unfinished, because its result would describe
 // the time before the change.
-func (r *runner) attempt(ctx context.Context, c *appCheck, timeout time.Duration) (ok bool, output string, finished bool) {
+func (r *checkRunner) attempt(ctx context.Context, c *appCheck, timeout time.Duration) (ok bool, output string, finished bool) {
 	try, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	done := make(chan struct{})
@@ -130,7 +130,7 @@ func (r *runner) attempt(ctx context.Context, c *appCheck, timeout time.Duration
 }
 
 // setAppResult stores a result, and passes a change on at once.
-func (r *runner) setAppResult(c *appCheck, result cluster.AppCheck) {
+func (r *checkRunner) setAppResult(c *appCheck, result cluster.AppCheck) {
 	c.mu.Lock()
 	before := c.result
 	c.result = result
@@ -145,7 +145,7 @@ func (r *runner) setAppResult(c *appCheck, result cluster.AppCheck) {
 }
 
 // publishApp writes the report on the application until ctx ends.
-func (r *runner) publishApp(ctx context.Context) {
+func (r *checkRunner) publishApp(ctx context.Context) {
 	for ctx.Err() == nil {
 		report := cluster.ServicesReport{Checks: r.appResults(), At: time.Now(), CheckTimes: map[string]time.Duration{}}
 		for name, took := range r.checkTimes.Range {
@@ -163,7 +163,7 @@ func (r *runner) publishApp(ctx context.Context) {
 
 // watchPrograms checksums the programs of the leader units until ctx ends. A standby never runs
 // them, so nobody else would notice that it lacks an upgrade.
-func (r *runner) watchPrograms(ctx context.Context) {
+func (r *checkRunner) watchPrograms(ctx context.Context) {
 	for ctx.Err() == nil {
 		programs := map[string]string{}
 		for _, unit := range r.Leader {

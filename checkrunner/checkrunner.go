@@ -50,8 +50,8 @@ type situation struct {
 	maintenanceChanged time.Time
 }
 
-// runner is the running daemon. Elsewhere, "a runner" is a member of the kind cluster.Runner.
-type runner struct {
+// checkRunner is the running daemon.
+type checkRunner struct {
 	Options
 	situation  atomic.Pointer[situation]
 	checks     map[cluster.Check]*check
@@ -71,10 +71,10 @@ func Run(ctx context.Context, o Options) error {
 	if err := o.validate(); err != nil {
 		return err
 	}
-	r := newRunner(o)
+	r := newCheckRunner(o)
 	var all sync.WaitGroup
 	defer all.Wait()
-	all.Go(func() { r.watch(ctx) })
+	all.Go(func() { r.watchViews(ctx) })
 	if o.Application != nil {
 		all.Go(func() { r.publishApp(ctx) })
 	}
@@ -98,11 +98,11 @@ func Run(ctx context.Context, o Options) error {
 		all.Go(func() { r.loop(ctx, c) })
 	}
 	if o.Kind == cluster.Manager {
-		all.Go(func() { r.hold(ctx) })
+		all.Go(func() { r.holdConnection(ctx) })
 	}
 	all.Go(func() { r.watchSync(ctx) })
 	if events, ok := o.Units.(UnitEvents); ok {
-		all.Go(func() { r.listen(ctx, events) })
+		all.Go(func() { r.watchUnits(ctx, events) })
 	}
 	<-ctx.Done()
 	return nil
@@ -132,8 +132,8 @@ func (o Options) validate() error {
 	return nil
 }
 
-func newRunner(o Options) *runner {
-	r := &runner{
+func newCheckRunner(o Options) *checkRunner {
+	r := &checkRunner{
 		Options:    o,
 		checks:     map[cluster.Check]*check{},
 		reregister: make(chan struct{}, 1),
@@ -159,17 +159,16 @@ func newRunner(o Options) *runner {
 	return r
 }
 
-// options returns this node's effective options from Consul, or the defaults before the first view.
-// They have nothing to do with r.Options.
-func (r *runner) options() cluster.Options { return r.situation.Load().view.Options(r.Node) }
+// nodeOptions returns this node's options from Consul, or the defaults before the first view.
+func (r *checkRunner) nodeOptions() cluster.Options { return r.situation.Load().view.Options(r.Node) }
 
 // ttl returns a check's TTL, with check_ttl_multiplier applied.
-func (r *runner) ttl(name cluster.Check) time.Duration {
-	return r.options().Stretch(name.TTL())
+func (r *checkRunner) ttl(name cluster.Check) time.Duration {
+	return r.nodeOptions().Stretch(name.TTL())
 }
 
 // kick makes the named checks measure now.
-func (r *runner) kick(names ...cluster.Check) {
+func (r *checkRunner) kick(names ...cluster.Check) {
 	for _, name := range names {
 		if c, ok := r.checks[name]; ok {
 			wait.Wake(c.kick)
@@ -177,8 +176,8 @@ func (r *runner) kick(names ...cluster.Check) {
 	}
 }
 
-// watch keeps the situation up to date.
-func (r *runner) watch(ctx context.Context) {
+// watchViews keeps the situation up to date.
+func (r *checkRunner) watchViews(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := r.Views.Watch(ctx, func(v cluster.View) {
 			r.outages.report(ctx, "watch", nil)
@@ -190,7 +189,7 @@ func (r *runner) watch(ctx context.Context) {
 }
 
 // onView stores a view and wakes the checks that it affects.
-func (r *runner) onView(v cluster.View) {
+func (r *checkRunner) onView(v cluster.View) {
 	before := r.situation.Load()
 	after := &situation{view: v, known: true, changed: before.changed, maintenanceChanged: before.maintenanceChanged}
 	moved := before.known && (before.view.Elected.Epoch != v.Elected.Epoch ||
@@ -224,7 +223,7 @@ func sameLeader(a, b cluster.Leader) bool {
 // register registers the checks, and closes tried after the first attempt. It registers them again
 // when a TTL changes, when the servers are out of sync, and after a failed post, because the agent
 // may have lost them.
-func (r *runner) register(ctx context.Context, tried chan struct{}) {
+func (r *checkRunner) register(ctx context.Context, tried chan struct{}) {
 	for ctx.Err() == nil {
 		select {
 		case <-r.reregister: // this attempt serves the requests so far
@@ -255,7 +254,7 @@ func (r *runner) register(ctx context.Context, tried chan struct{}) {
 
 // watchSync registers the checks again if Consul's servers are out of sync with the agent twice in
 // a row. A single difference may only be an update in transit.
-func (r *runner) watchSync(ctx context.Context) {
+func (r *checkRunner) watchSync(ctx context.Context) {
 	outOfSync := false
 	for ctx.Err() == nil {
 		every := syncCheckEvery
@@ -276,9 +275,9 @@ func (r *runner) watchSync(ctx context.Context) {
 	}
 }
 
-// hold keeps an idle connection to the database. When that connection is lost, the database checks
-// run at once.
-func (r *runner) hold(ctx context.Context) {
+// holdConnection keeps an idle connection to the database. When that connection is lost, the
+// database checks run at once.
+func (r *checkRunner) holdConnection(ctx context.Context) {
 	delay := retrySoon
 	for ctx.Err() == nil {
 		start := time.Now()
@@ -299,8 +298,8 @@ func (r *runner) hold(ctx context.Context) {
 	}
 }
 
-// listen runs the services check and a unit's own checks whenever that unit changes.
-func (r *runner) listen(ctx context.Context, events UnitEvents) {
+// watchUnits runs the services check and a unit's own checks whenever that unit changes.
+func (r *checkRunner) watchUnits(ctx context.Context, events UnitEvents) {
 	for ctx.Err() == nil {
 		err := events.Events(ctx, func(unit string) {
 			r.kick(cluster.CheckServices)

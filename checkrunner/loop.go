@@ -45,7 +45,7 @@ type check struct {
 }
 
 // loop measures and posts one check until ctx ends.
-func (r *runner) loop(ctx context.Context, c *check) {
+func (r *checkRunner) loop(ctx context.Context, c *check) {
 	c.past = history{good: time.Now()}
 	for ctx.Err() == nil {
 		d := r.step(ctx, c)
@@ -54,14 +54,14 @@ func (r *runner) loop(ctx context.Context, c *check) {
 }
 
 // step measures, decides and posts once.
-func (r *runner) step(ctx context.Context, c *check) decision {
-	limit, cancel := context.WithTimeout(ctx, r.options().Stretch(time.Second))
+func (r *checkRunner) step(ctx context.Context, c *check) decision {
+	limit, cancel := context.WithTimeout(ctx, r.nodeOptions().Stretch(time.Second))
 	began := time.Now()
 	f := c.measure(limit)
 	cancel()
 	now := time.Now()
 	r.checkTimes.Store(string(c.name), now.Sub(began))
-	rules := rules{ttl: r.ttl(c.name), failFast: r.options().Bool("check_fail_fast")}
+	rules := rules{ttl: r.ttl(c.name), failFast: r.nodeOptions().Bool("check_fail_fast")}
 	before := c.past
 	var d decision
 	d, c.past = decide(now, rules, c.past, f)
@@ -99,9 +99,9 @@ func (r *runner) step(ctx context.Context, c *check) decision {
 }
 
 // interval returns the time between two measurements of a passing check.
-func (r *runner) interval(name cluster.Check) time.Duration {
+func (r *checkRunner) interval(name cluster.Check) time.Duration {
 	if name == cluster.CheckHeartbeat {
-		return r.options().Stretch(heartbeatEvery)
+		return r.nodeOptions().Stretch(heartbeatEvery)
 	}
 	return r.ttl(name) / 3
 }

@@ -16,7 +16,7 @@ import (
 const heartbeatEvery = 15 * time.Second
 
 // measurements returns the function of each check.
-func (r *runner) measurements() map[cluster.Check]measurement {
+func (r *checkRunner) measurements() map[cluster.Check]measurement {
 	return map[cluster.Check]measurement{
 		cluster.CheckPort:      r.port,
 		cluster.CheckAnswer:    r.answer,
@@ -28,21 +28,21 @@ func (r *runner) measurements() map[cluster.Check]measurement {
 	}
 }
 
-func (r *runner) port(ctx context.Context) finding {
+func (r *checkRunner) port(ctx context.Context) finding {
 	if err := r.Database.Ping(ctx); err != nil {
 		return finding{bad, "does not accept connections: " + shortError(ctx, err)}
 	}
 	return finding{good, "accepts connections"}
 }
 
-func (r *runner) answer(ctx context.Context) finding {
+func (r *checkRunner) answer(ctx context.Context) finding {
 	if err := r.Database.Query(ctx); err != nil {
 		return finding{bad, "does not answer a query: " + shortError(ctx, err)}
 	}
 	return finding{good, "answers queries"}
 }
 
-func (r *runner) role(ctx context.Context) finding {
+func (r *checkRunner) role(ctx context.Context) finding {
 	role, err := r.Database.Role(ctx)
 	if err != nil {
 		return finding{bad, "cannot read the role: " + shortError(ctx, err)}
@@ -52,7 +52,7 @@ func (r *runner) role(ctx context.Context) finding {
 
 // services returns the services check, which remembers the units that were recently down. It
 // ignores units in maintenance.
-func (r *runner) services() measurement {
+func (r *checkRunner) services() measurement {
 	var troubles map[string]trouble
 	var lastRestarts map[string]int
 	started := map[string]bool{} // the units that were seen in another state than dead
@@ -101,14 +101,14 @@ func (r *runner) services() measurement {
 }
 
 // leaderUnits returns the leader units if this node is active and ready.
-func (r *runner) leaderUnits(s *situation) []string {
+func (r *checkRunner) leaderUnits(s *situation) []string {
 	if l := s.view.Leader; l.Node == r.Node && l.Held && l.Ready {
 		return r.Leader
 	}
 	return nil
 }
 
-func (r *runner) files(context.Context) finding {
+func (r *checkRunner) files(context.Context) finding {
 	report, err := r.Files()
 	switch {
 	case errors.Is(err, fs.ErrNotExist):

@@ -9,7 +9,7 @@ import (
 
 // storage returns the check that the database's disk is writable. The write runs in its own
 // goroutine, because on a hung disk it neither returns nor can be canceled.
-func (r *runner) storage() measurement {
+func (r *checkRunner) storage() measurement {
 	type result struct {
 		free int64
 		err  error
