@@ -111,7 +111,10 @@ func Alarms(s Snapshot) []Alarm {
 		j.unreadFolders(n)
 		j.ignores(n)
 		j.files(n)
-		j.host(n)
+		j.storage(n)
+		j.disks(n)
+		j.configFile(n)
+		j.certificates(n)
 		j.daemons(n)
 		j.jobs(n)
 	}

@@ -36,7 +36,8 @@ const (
 	freeInodes = "Delete files that you do not need, such as old ones in /var/lib/understudy/file-sync/versions. Check with 'df -i'."
 )
 
-func (j *judge) host(n Node) {
+// storage reports the check of the database's disk, and the node's own state.
+func (j *judge) storage(n Node) {
 	if output, fails := n.Failure(cluster.CheckStorage); fails {
 		remedy := "Look for disk errors with 'journalctl -k' on that node."
 		switch {
@@ -49,8 +50,7 @@ func (j *judge) host(n Node) {
 		}
 		j.add(Disk, n.Name, Critical, remedy, "the database's disk on %s %s", n.Name, output).addCauses("storage")
 	}
-	v := n.Report.Vitals
-	if v.StateLost {
+	if n.Report.Vitals.StateLost {
 		effect := ""
 		if n.Kind == cluster.Manager {
 			effect = ", so it cannot take part in elections"
@@ -61,6 +61,11 @@ func (j *judge) host(n Node) {
 		j.add(Disk, n.Name, Critical, `See "A manager cannot write its state" in docs/guides/troubleshooting.md.`,
 			"%s cannot write to /var/lib/understudy, so it cannot take part in elections", n.Name).addCauses("state")
 	}
+}
+
+// configFile reports problems of understudy.yaml that would show only later.
+func (j *judge) configFile(n Node) {
+	v := n.Report.Vitals
 	if v.ConfigProblem != "" {
 		j.add(Config, n.Name, Warning, "Repair it before that host or a daemon restarts. 'understudy doctor' there names an invalid line or a missing drop-in.",
 			"understudy.yaml on %s %s, so the daemons would not work after a restart", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
@@ -70,7 +75,11 @@ func (j *judge) host(n Node) {
 			"status.listen on %s has the port %d, but haproxy-config and redirects use %d, so clients may not reach that node while it is active",
 			n.Name, v.StatusPort, n.Ports.Status).addCauses("status.listen")
 	}
-	j.disks(n)
+}
+
+// certificates reports certificates that end soon, and whatever prevents their renewal.
+func (j *judge) certificates(n Node) {
+	v := n.Report.Vitals
 	renew := "Run 'understudy certs rotate'."
 	if v.CertExpires.Equal(v.CAExpires) { // no certificate outlasts its CA
 		renew = rotateCA
@@ -94,6 +103,16 @@ func (j *judge) host(n Node) {
 }
 
 const rotateCA = "Run 'understudy certs rotate --ca' on a manager."
+
+func (j *judge) expiry(node, what string, at time.Time, remedy string) {
+	left, severity := at.Sub(j.At), Warning
+	if left < expiresNow {
+		severity = Critical
+	}
+	if !at.IsZero() && left < expiresSoon {
+		j.add(Certificate, node, severity, remedy, "%s expires on %s", what, at.Format(time.DateOnly)).addCauses("expiry")
+	}
+}
 
 // disks is critical only for the active node. Only the database's disk causes a failover. For any
 // other, an operator must act. A full disk has the cause of a low one too, so the alarm is not sent
@@ -120,16 +139,6 @@ func (j *judge) disks(n Node) {
 		} else if d.IsLowOnInodes() {
 			j.add(Disk, n.Name, Warning, freeInodes, "%s has only %d inodes free for %s", n.Name, d.FreeInodes, d.Path).addCauses(d.Path)
 		}
-	}
-}
-
-func (j *judge) expiry(node, what string, at time.Time, remedy string) {
-	left, severity := at.Sub(j.At), Warning
-	if left < expiresNow {
-		severity = Critical
-	}
-	if !at.IsZero() && left < expiresSoon {
-		j.add(Certificate, node, severity, remedy, "%s expires on %s", what, at.Format(time.DateOnly)).addCauses("expiry")
 	}
 }
 

@@ -59,16 +59,16 @@ var fromVitals = []Kind{KeptWrites, Config, Disk, Certificate, Backup, BackupDri
 // result.
 var fromChecks = []Kind{Application, Disk, Files}
 
-// Rule describes a kind of alarm.
-type Rule struct {
+// KindInfo describes a kind of alarm.
+type KindInfo struct {
 	Kind Kind
 	Hold time.Duration // how long the problem must last before it is raised
 	Good string        // what doctor prints if there is no such alarm
 }
 
 // Kinds lists all kinds of alarm, the worst first.
-func Kinds() []Rule {
-	return []Rule{
+func Kinds() []KindInfo {
+	return []KindInfo{
 		{Outdated, 5 * time.Second, "no node has seen a newer state than Consul has"},
 		{NoActive, 10 * time.Second, "a node is active"},
 		{CutOff, 3 * time.Second, "this node is in the majority"}, // by then it is known who serves
@@ -98,7 +98,9 @@ func Kinds() []Rule {
 	}
 }
 
-func (k Kind) index() int { return slices.IndexFunc(Kinds(), func(r Rule) bool { return r.Kind == k }) }
+func (k Kind) index() int {
+	return slices.IndexFunc(Kinds(), func(info KindInfo) bool { return info.Kind == k })
+}
 
 // Hold returns how long a problem of this kind must last before its alarm is raised.
 func (k Kind) Hold() time.Duration { return Kinds()[k.index()].Hold }
