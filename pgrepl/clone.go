@@ -65,7 +65,7 @@ func (cp *Copier) Clone(ctx context.Context, from Upstream, progress func(string
 	if err := cp.removeLeftovers(temp, src.systemID); err != nil {
 		return fmt.Errorf("remove the leftovers of an earlier clone: %w", err)
 	}
-	if err := cp.enoughSpace(src.size); err != nil {
+	if err := cp.checkRoom(src.size); err != nil {
 		return err
 	}
 	if err := cp.user.makeDir(temp, 0o700); err != nil {
@@ -262,24 +262,11 @@ func (cp *Copier) finishCopy(ctx context.Context, from Upstream) error {
 	return cp.data.MarkComplete(ctx)
 }
 
-// headroom is the free space that a clone needs beyond the size of the database, for WAL that is
-// streamed meanwhile and for file system overhead. A Scratch leaves as much to the real server.
-const headroom = 256 << 20
-
-func (cp *Copier) enoughSpace(size int64) error {
-	parent := filepath.Dir(cp.cfg.DataDir)
-	free, err := freeSpace(parent)
-	if err != nil {
-		return err
+// checkRoom fails with ErrNoSpace if a clone of this size does not fit beside the data directory.
+func (cp *Copier) checkRoom(size int64) error {
+	err := requireFree(filepath.Dir(cp.cfg.DataDir), size+headroom)
+	if errors.Is(err, ErrNoSpace) {
+		return fmt.Errorf("%w; the current data directory is kept until the clone is complete", err)
 	}
-	if need := size + headroom; free < need {
-		return fmt.Errorf("%w: %s are needed at %s and %s are free; the current data directory is kept until the clone is complete",
-			ErrNoSpace, megabytes(need), parent, megabytes(free))
-	}
-	return nil
-}
-
-func megabytes(n int64) string {
-	const mega = 1 << 20
-	return fmt.Sprintf("%d MB", (n+mega-1)/mega)
+	return err
 }

@@ -6,8 +6,6 @@ import (
 	"os"
 	"path/filepath"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/understudy-ha/understudy/cluster"
 )
 
@@ -41,13 +39,4 @@ func withMountHint(err error) error {
 		return err
 	}
 	return fmt.Errorf("the folder of the data directory is missing; %s (%w)", cluster.MountHint, err)
-}
-
-// freeSpace returns the bytes that unprivileged users may still write to the file system of dir.
-func freeSpace(dir string) (int64, error) {
-	var fs unix.Statfs_t
-	if err := unix.Statfs(dir, &fs); err != nil {
-		return 0, fmt.Errorf("measure free space at %s: %w", dir, err)
-	}
-	return int64(fs.Bavail) * fs.Bsize, nil
 }

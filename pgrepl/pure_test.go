@@ -210,10 +210,10 @@ func TestClassify(t *testing.T) {
 func TestSpaceForAClone(t *testing.T) {
 	s := testServer()
 	s.DataDir = t.TempDir() + "/main"
-	if err := s.Copier.enoughSpace(1); err != nil {
+	if err := s.Copier.checkRoom(1); err != nil {
 		t.Errorf("one byte: %v", err)
 	}
-	err := s.Copier.enoughSpace(1 << 60)
+	err := s.Copier.checkRoom(1 << 60)
 	if !errors.Is(err, ErrNoSpace) || !strings.Contains(err.Error(), "MB are needed") {
 		t.Errorf("an exabyte: %v", err)
 	}

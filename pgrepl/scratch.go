@@ -40,10 +40,7 @@ func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 		return nil, err
 	}
 	// The real server may share this disk. If that were full, its storage check would fail.
-	free, err := freeSpace(filepath.Dir(dir))
-	if need := size + size/10 + headroom; err == nil && free < need {
-		err = fmt.Errorf("%w: %s are needed at %s and %s are free", ErrNoSpace, megabytes(need), filepath.Dir(dir), megabytes(free))
-	}
+	err := requireFree(filepath.Dir(dir), size+size/10+headroom)
 	if err != nil {
 		return nil, err
 	}

@@ -27,7 +27,7 @@
 //	               compatibility.go finds other collation versions and missing extensions
 //	               listener.go notices another user's program on the server's port
 //	standby.go     follows, detaches and promotes; slots.go keeps the replication slots
-//	walroom.go     drops unused slots before they fill the disk
+//	walroom.go     drops unused slots before they fill the disk; room.go measures the free space
 //	stall.go       a standby that cannot finish its start; damaged.go one with damaged WAL
 //	torn.go        WAL that ends within a record; partialfork.go WAL that ends before a fork
 //	timelines.go   skips timeline numbers, so that two partitions do not use the same one
