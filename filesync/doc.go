@@ -20,6 +20,26 @@
 //	marker.go   notices a missing disk or an old copy; oldcopy.go follows such a copy's catch-up
 //	disks.go    keeps the index of a replaced disk; strays.go lists the files on a wrong disk
 //
+// The parts of the daemon:
+//
+//	engine.go    the Engine and its options.go; follow.go feeds it the views from Consul
+//	folder.go    one folder; session.go works on it until it fails; queue.go has the names to scan
+//	role.go      which node is active, and which was
+//	report.go    what the other daemons learn; events.go what goes into the cluster's history
+//	operator.go  the operator's commands; drain.go and supersede.go serve a stop and a restore
+//	tls.go       who may connect; frames.go refuses messages that would crash the decoder
+//	state.go     writes the daemon's own state without following links
+//
+// The special cases:
+//
+//	owners.go    owners and groups; top.go the owner and the mode of the folder itself
+//	displace.go  the application saves a file just when it is replaced
+//	pending.go   a standby crashes between a rename and the save of its index
+//	remnants.go  a directory that holds only ignored names
+//	nested.go    an operator lists a parent in place of a folder
+//	silent.go    warns of writes without an event; unlinked.go of writes to a replaced file
+//	damage.go    warns of a block that has changed on the disk by itself
+//
 // All managers are connected to each other all the time. A change of the active node therefore
 // needs no scan and no new connection. docs/guides/files.md describes the behavior for operators.
 package filesync
