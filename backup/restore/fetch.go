@@ -157,7 +157,10 @@ func findMixedUp(dir string, unpacked []cluster.FileVersion) map[cluster.FilePat
 		}
 	}
 	for _, names := range linked {
-		differs := func(f cluster.FileVersion) bool { return f.Size != names[0].Size || !f.Written.Equal(names[0].Written) }
+		first := names[0]
+		differs := func(f cluster.FileVersion) bool { // the application can copy the size and the time of a secret
+			return f.Size != first.Size || !f.Written.Equal(first.Written) || describeAccess(f) != describeAccess(first)
+		}
 		if slices.ContainsFunc(names, differs) {
 			for _, f := range names {
 				mixedUp[f.Path] = true

@@ -21,6 +21,20 @@ import (
 // new one.
 func TestRestoreOfAFileWhoseInodeWasReused(t *testing.T) {
 	t.Parallel()
+	restoreReusedInodes(t, func(string, time.Time) error { return nil })
+}
+
+// The application gives its new files the size and the time of two that it may not read or write.
+func TestAReusedInodeCannotPassForAClosedFile(t *testing.T) {
+	t.Parallel()
+	restoreReusedInodes(t, func(name string, old time.Time) error {
+		return errors.Join(os.Chmod(name, 0o666), os.Chtimes(name, old, old))
+	})
+}
+
+// restoreReusedInodes calls change for each new file, with the time of the one that had its inode.
+func restoreReusedInodes(t *testing.T, change func(name string, old time.Time) error) {
+	t.Helper()
 	ctx, h := t.Context(), newHost(t)
 	dir, old, later := h.Layout.Root+"/data/", "old mail", "new mail"
 	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
@@ -44,7 +58,10 @@ func TestRestoreOfAFileWhoseInodeWasReused(t *testing.T) {
 	// Not every file system reuses an inode at once, so the test moves it.
 	for _, name := range []string{"a", "b"} {
 		to := dir + "z/" + name
+		was, err := os.Stat(dir + name)
+		must(t, err)
 		must(t, errors.Join(os.Rename(dir+name, to), os.WriteFile(to, []byte(later), 0o644), os.Link(to, to+".sent")))
+		must(t, change(to, was.ModTime()))
 	}
 	must(t, errors.Join(gate.Close(), <-done))
 
