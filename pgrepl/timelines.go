@@ -46,6 +46,9 @@ func (r *Replication) SkipTimelines(ctx context.Context, n int) (err error) {
 		return nil
 	}
 	defer wrap(&err, "skip %d timelines", n)
+	if err := backups.CheckSkip(int64(n)); err != nil {
+		return err
+	}
 	if err := r.UnblockReplay(ctx, true); err != nil { // finishReplay leaves a pause at the end of WAL
 		return err
 	}

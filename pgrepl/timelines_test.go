@@ -48,6 +48,23 @@ func (n *node) promoteSkipping(t *testing.T, skip int, others ...string) wal.Pos
 	return at
 }
 
+// A witness that was taken over can name any timeline in Consul.
+func TestAForgedTimelineFillsNoDisk(t *testing.T) {
+	t.Parallel()
+	ctx, ca := ctxOf(t), pgtest.NewCA(t)
+	a := newPrimary(t, ca, "node-a", "127.62.19.1")
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
+	b := newStandby(t, ca, "node-b", "127.62.19.2", a)
+	_, err := b.Replication.Detach(ctx)
+	must(t, err)
+	pattern := filepath.Join(b.DataDir, "pg_wal", "*.history")
+	before, _ := filepath.Glob(pattern)
+	err = b.Replication.SkipTimelines(ctx, 100_001)
+	if after, _ := filepath.Glob(pattern); err == nil || len(after) != len(before) {
+		t.Errorf("SkipTimelines writes %d files, and returns %v", len(after)-len(before), err)
+	}
+}
+
 // Two nodes are promoted from the same position. The one that skips gets its own timeline, and
 // either can later follow the other.
 func TestSkipTimelines(t *testing.T) {

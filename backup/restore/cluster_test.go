@@ -39,6 +39,19 @@ func newStandby(t *testing.T, address string) *Host {
 	return h
 }
 
+// A witness that was taken over can name any timeline in Consul.
+func TestRestoreRefusesAForgedTimeline(t *testing.T) {
+	ctx, h := t.Context(), newStandby(t, "127.71.14.41")
+	view, err := h.view(ctx)
+	must(t, err)
+	_, err = h.Registry.Store.SetElected(ctx, view, cluster.Assignment{Node: "a", Epoch: 2, MaxTimeline: 4_000_000_000})
+	must(t, err)
+	j := &job{Host: h, open: func(context.Context) (source, error) { return &past{Host: h}, nil }}
+	if err := j.prepareDatabase(ctx); err == nil || !strings.Contains(err.Error(), "somebody may have changed") {
+		t.Errorf("the restore continues on timeline %d, and ends with %v", j.Timeline, err)
+	}
+}
+
 func TestStandbyRefusesSnapshot(t *testing.T) {
 	t.Parallel()
 	h := newStandby(t, "127.71.14.1")

@@ -137,7 +137,8 @@ func (j *job) prepareDatabase(ctx context.Context) error {
 		highest := p.point.Highest
 		if j.Registry != nil {
 			view, err := j.view(ctx)
-			if highest = max(highest, backups.HighestTimeline(view)); err != nil {
+			highest = max(highest, backups.HighestTimeline(view))
+			if err := cmp.Or(err, backups.CheckSkip(int64(highest-p.point.Highest))); err != nil {
 				return err
 			}
 		}

@@ -38,6 +38,17 @@ func CheckHighestTimeline(highest wal.Timeline, all []BaseBackup) error {
 		"the repository; move the files whose names begin with %08X out of its folder database/archive", highest, saved, uint32(highest))
 }
 
+// CheckSkip returns an error if Consul's state would make a promotion or a restore skip n timelines,
+// and that is more than any cluster needs. A witness that was taken over can name any timeline
+// there, and each skipped one takes a file on the database's disk.
+func CheckSkip(n int64) error {
+	if n <= maxTimelineLead {
+		return nil
+	}
+	return fmt.Errorf("Consul names a timeline that is %d ahead, so somebody may have changed its keys; "+
+		`see "A witness that was taken over" in docs/explanation/security.md`, n)
+}
+
 // IsForeign reports whether somebody else has archived a branch, such as a copy of the cluster's
 // machines. Then the cluster has not reached that timeline, or has begun it at another LSN. own is
 // the history of the active node's timeline, or nil. v must be newer than the list of the archive.
