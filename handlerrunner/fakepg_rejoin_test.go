@@ -104,7 +104,7 @@ func (p *fakePG) Clone(ctx context.Context, source cluster.Upstream, progress fu
 	hangs := p.cloneHangs
 	p.cloneHangs = false
 	for left := p.slowClone; left > 0 || hangs; left -= time.Second {
-		if err := errors.Join(p.h.elapse(ctx, time.Second), p.checkSource(source)); err != nil {
+		if err := errors.Join(p.h.elapse(ctx, time.Second), p.checkSource(ctx, source)); err != nil {
 			return err
 		}
 		if !hangs {
@@ -120,8 +120,12 @@ func (p *fakePG) setCloning(is bool) {
 	p.cloning = is
 }
 
-// checkSource fails if the source of a copy has restarted.
-func (p *fakePG) checkSource(source cluster.Upstream) error {
+// checkSource fails if the source of a copy has restarted. It waits while that server is frozen,
+// because its kernel keeps the connection open.
+func (p *fakePG) checkSource(ctx context.Context, source cluster.Upstream) error {
+	if err := p.h.w.waitUntil(ctx, func() bool { return !p.h.w.hosts[source.Name].pg.frozen }); err != nil {
+		return err
+	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	from, err := p.origin(source)

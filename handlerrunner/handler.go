@@ -206,6 +206,7 @@ func (h *Handler) step(ctx context.Context) {
 	h.hasObserved.Store(true)
 	h.events.record(ctx, o)
 	h.healer.cancelOutdatedClaim(o.View)
+	h.rejoiner.cancelOutdated(o.View.Leader)
 	d := cluster.Decide(o)
 	if d.To != o.State {
 		h.task.cancel()
@@ -327,7 +328,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	case cluster.Promote:
 		h.promoter.start(ctx)
 	case cluster.Rejoin:
-		h.rejoiner.start(ctx)
+		h.rejoiner.start(ctx, o.View.Leader.Epoch)
 	case cluster.Recover:
 		h.stall.startRecovery(ctx)
 	case cluster.ElectMinority:

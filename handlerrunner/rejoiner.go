@@ -29,6 +29,8 @@ type rejoiner struct {
 	task     *task
 	progress *standbyProgress
 
+	startedIn cluster.Epoch // of the last rejoin; only the driver uses it
+
 	// Only the task uses these:
 	rewound   rewindCause   // for which a rewind was last tried
 	restarts  int           // how often the server was started to learn its position
@@ -44,14 +46,23 @@ type rewindCause struct {
 	minority wal.Timeline
 }
 
-// start runs a rejoin as the task.
-func (r *rejoiner) start(ctx context.Context) {
+// start runs a rejoin from the active node of an epoch as the task.
+func (r *rejoiner) start(ctx context.Context, epoch cluster.Epoch) {
+	r.startedIn = epoch
 	r.task.startIfDue(ctx, cluster.Rejoin, r.rejoin, func(err error) {
 		if err != nil {
 			r.task.backOff(rejoinRetry)
 			r.Log.Warn("rejoin failed", "error", err)
 		}
 	})
+}
+
+// cancelOutdated ends a rejoin when its source has a successor. A source that hangs keeps its
+// connections open, and neither pg_basebackup nor pg_rewind would ever give up.
+func (r *rejoiner) cancelOutdated(active cluster.Leader) {
+	if r.task.isRunning(cluster.Rejoin) && active.HasPromoted() && active.Epoch != r.startedIn {
+		r.task.cancel()
+	}
 }
 
 // rejoin rewinds a data directory that has diverged, and replaces any other by a clone. It rewinds
