@@ -55,6 +55,8 @@ type follower struct {
 	versions string
 	state    state
 
+	wasWritable bool // the sandbox let this process write the path when it started
+
 	seen   files // what the last round has read
 	seenAt time.Time
 	// activeIn is the epoch in which this node was active, until it has tried to record its last edit.
@@ -265,7 +267,9 @@ func (p *follower) replaceFiles(have, want files) (kept string, err error) {
 	if kept, err = p.keep(have); err != nil {
 		return "", fmt.Errorf("keep the previous version in %s: %w", p.versions, withoutNames(err))
 	}
-	if err = p.tree.write(have, want); errors.Is(err, syscall.EROFS) {
+	if err = p.tree.write(have, want); errors.Is(err, syscall.EROFS) && p.wasWritable {
+		err = errStaleSandbox
+	} else if errors.Is(err, syscall.EROFS) {
 		err = fmt.Errorf("%w; run 'understudy install-permissions', and restart understudy-config-helper", err)
 	}
 	if err != nil {

@@ -14,7 +14,8 @@ import (
 // callTimeout limits a call to config-helper, which may have many files to write.
 const callTimeout = time.Minute
 
-// Serve offers the Store's Step and Newer on l until ctx ends.
+// Serve offers the Store's Step and Newer on l until ctx ends. It fails if the Store needs a new
+// sandbox.
 func Serve(ctx context.Context, l net.Listener, s *Store) error {
 	server := rpc.NewServer()
 	if err := server.RegisterName("Store", calls{s}); err != nil {
@@ -26,10 +27,17 @@ func Serve(ctx context.Context, l net.Listener, s *Store) error {
 		if ctx.Err() != nil {
 			return nil
 		}
+		if err != nil && s.needsRestart.Load() {
+			return errStaleSandbox
+		}
 		if err != nil {
 			return fmt.Errorf("accept calls: %w", err)
 		}
-		go server.ServeConn(conn)
+		go func() {
+			if server.ServeConn(conn); s.needsRestart.Load() { // the caller has its answer by now
+				l.Close()
+			}
+		}()
 	}
 }
 

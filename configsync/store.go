@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -47,6 +48,8 @@ type Store struct {
 	admin uint32
 	dir   string // of the revisions
 	paths []*follower
+
+	needsRestart atomic.Bool // see errStaleSandbox
 }
 
 // Open reads the revisions that the named node has of the paths. See SettleTime for settle.
@@ -63,6 +66,7 @@ func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Dura
 			file:     stateFile(l, path.Path),
 			versions: filepath.Join(l.ConfigVersions(), path.Path),
 		}
+		p.wasWritable = p.tree.isWritable()
 		if p.state, err = statefile.Read[state](p.file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, fmt.Errorf("%w; if you delete that file, this node fetches the revision again", err)
 		}
@@ -103,6 +107,9 @@ func (s *Store) Step(_ context.Context, r Round) (result Result, _ error) {
 	for _, p := range s.paths {
 		p.tree.accounts = accounts
 		event, err := p.step(r)
+		if errors.Is(err, errStaleSandbox) {
+			s.needsRestart.Store(true)
+		}
 		if event != "" {
 			result.Events = append(result.Events, event)
 		}
