@@ -60,6 +60,9 @@ func (m mailer) sendTo(ctx context.Context, to string, message alert.Message) er
 	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()
 	err = client.DialAndSendWithContext(ctx, letter)
+	if letter.IsDelivered() { // the server has accepted it, however the session has ended
+		return nil
+	}
 	if e, ok := errors.AsType[*mail.SendError](err); ok && e.Reason == mail.ErrSMTPDataClose && e.ErrorCode()/100 == 5 {
 		return fmt.Errorf("%w: %w", errRefused, err)
 	}

@@ -8,6 +8,7 @@ import (
 	"log"
 	"net"
 	"net/http/httptest"
+	"net/textproto"
 	"os"
 	"path/filepath"
 	"strings"
@@ -135,5 +136,39 @@ func TestRefusedRecipientHoldsUpNobody(t *testing.T) {
 	<-got
 	if m.To = append(m.To, "busy@example.org"); m.send(t.Context(), message) == nil {
 		t.Error("a mail whose text the server has put off is not retried")
+	}
+}
+
+// acceptAndHangUp is an SMTP session that ends as soon as it has accepted a mail.
+func acceptAndHangUp(c *textproto.Conn, got chan<- string) {
+	defer c.Close()
+	_ = c.PrintfLine("220 ready")
+	for line, err := c.ReadLine(); err == nil && line != "DATA"; line, err = c.ReadLine() {
+		_ = c.PrintfLine("250 ok")
+	}
+	_ = c.PrintfLine("354 continue")
+	if text, err := c.ReadDotBytes(); err == nil {
+		got <- string(text)
+		_ = c.PrintfLine("250 queued")
+	}
+}
+
+// The first recipient would otherwise get the mail at each retry, and nobody any later one.
+func TestAcceptedMailCountsAsSentIfTheServerHangsUp(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	got := make(chan string, 2)
+	go func() {
+		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
+			acceptAndHangUp(textproto.NewConn(c), got)
+		}
+	}()
+	m := mailer{Server: l.Addr().String(), TLS: config.MailPlain, From: "ha@example.org", To: []string{"ops@example.org", "dba@example.org"}}
+	message := alert.Message{ID: "1", Cluster: "c1", Severity: "warning", Summary: "beta is gone"}
+	if err := m.send(t.Context(), message); err != nil || len(got) != 2 {
+		t.Errorf("%d mails arrived, want 2: %v", len(got), err)
 	}
 }
