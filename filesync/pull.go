@@ -229,7 +229,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	for _, j := range jobs {
 		j.inTerm = phase != termClosed
 		if mayBeReplaced && j.Action == replica.Follow {
-			j.New.AfterTerm = term.ID
+			j.New.AfterTerm = firstTermID(term)
 		}
 	}
 	if err := p.notePending(jobs, phase); err != nil {

@@ -166,3 +166,30 @@ func TestAMinoritysWriteConflictsWithTheMajoritysFile(t *testing.T) {
 	kept := map[string]string{"41": "majority", "42": "majority", "43": "majority"}
 	allHave(t, withConflictCopies(t, kept, a, "upload", "second upload", "late upload"), a, b)
 }
+
+// A link that flaps brings the majority's files, and fails again before the rewind. The node then
+// serves another minority, and its database still knows nothing of those files.
+func TestASecondMinorityDoesNotKnowTheMajoritysFiles(t *testing.T) {
+	_, a, b := pair(t)
+	b.stop()
+	a.write("41", "majority")
+	var term atomic.Value
+	term.Store(cluster.Term{ID: "first", Undecided: true, Epoch: 1})
+	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+	b.opts.LateWrites = time.Minute
+	b.run()
+	a.sendTo(b)
+
+	term.Store(cluster.Term{ID: "second", FirstID: "first", Serving: true, Minority: true, Undecided: true, Epoch: 1})
+	a.write("42", "majority")
+	a.sendTo(b)
+	term.Store(cluster.Term{ID: "third", FirstID: "first", Serving: true, Minority: true, Undecided: true, Epoch: 1})
+	for _, name := range []string{"41", "42"} {
+		b.write(name, "upload "+name)
+		b.sendTo(a)
+		if got := a.read(name); got != "majority" {
+			t.Fatalf("the majority's file %s now reads %q", name, got)
+		}
+	}
+	allHave(t, withConflictCopies(t, map[string]string{"41": "majority", "42": "majority"}, a, "upload 41", "upload 42"), a, b)
+}

@@ -395,7 +395,7 @@ func (s *scan) record() error {
 				continue
 			}
 			seen[f.name] = true
-			f.overSuccessor = term.ID != "" && f.old.AfterTerm == term.ID
+			f.overSuccessor = term.ID != "" && f.old.AfterTerm == firstTermID(term)
 			f.overdue = term.ID == s.terms.get().Seen && f.isOverdue(s.terms)
 			e := f.entry(r, authorOf(f, s.terms.phase(term), down))
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()

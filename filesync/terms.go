@@ -42,7 +42,7 @@ func rememberingLastTerm(read func() cluster.Term, knowsEpochAfter func(cluster.
 		term := read()
 		if term.Missing && last.ID != "" {
 			if term = last; knowsEpochAfter(last.Epoch) {
-				term = cluster.Term{ID: last.ID, Epoch: last.Epoch}
+				term = cluster.Term{ID: last.ID, FirstID: last.FirstID, Epoch: last.Epoch}
 			}
 		}
 		if term.ID != "" {
@@ -51,6 +51,10 @@ func rememberingLastTerm(read func() cluster.Term, knowsEpochAfter func(cluster.
 		return term
 	}
 }
+
+// firstTermID is the value of Entry.AfterTerm in a term. Minorities in a row share it, because their
+// database knows nothing of the files that have arrived in between.
+func firstTermID(term cluster.Term) string { return cmp.Or(term.FirstID, term.ID) }
 
 // terms knows whether the application may have written to a folder on this node. That is so from
 // the moment the node becomes active until its last files of that term are in the index, however

@@ -1,11 +1,13 @@
 package handlerrunner
 
 import (
+	"path/filepath"
 	"testing"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // A node follows its minority's primary only if it has not diverged from it. Otherwise it would
@@ -44,6 +46,33 @@ func TestCanFollow(t *testing.T) {
 		tc.change(&there, &own)
 		if got := canFollow(there, own); got != tc.want {
 			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
+		}
+	}
+}
+
+// Minorities in a row share a first term, until the node takes the WAL of another one.
+func TestMinoritiesInARowShareTheirFirstTerm(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "handler.json")
+	var s savedState
+	serve := func(tl wal.Timeline) cluster.Term {
+		s.beginMinorityTimeline("a", tl)
+		s.Minority = &cluster.Partition{Active: "a"}
+		if err := statefile.Write(file, s); err != nil {
+			t.Fatal(err)
+		}
+		return ReadTerm(file, "a")
+	}
+	for i, followed := range []*cluster.Partition{nil, {Active: "b"}, nil} {
+		s.Minority = followed
+		tl := wal.Timeline(100*i + 20)
+		first := serve(tl)
+		if first.FirstID != "" {
+			t.Errorf("%+v continues an earlier term, although the node has followed %+v", first, followed)
+		}
+		for _, next := range []cluster.Term{serve(tl + 20), serve(tl + 40)} {
+			if next.ID == first.ID || next.FirstID != first.ID {
+				t.Errorf("%+v does not continue %+v", next, first)
+			}
 		}
 	}
 }

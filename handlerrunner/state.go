@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -48,6 +49,19 @@ type savedState struct {
 	MinorityLost bool `json:"minority_lost,omitempty"`
 	// MinorityTimeline is the last timeline that this node made for a minority.
 	MinorityTimeline wal.Timeline `json:"minority_timeline,omitempty"`
+	// FirstMinorityTimeline is the first one, if the node has made several without following another
+	// node in between.
+	FirstMinorityTimeline wal.Timeline `json:"first_minority_timeline,omitempty"`
+}
+
+// beginMinorityTimeline notes a timeline that node makes for a minority. Call it before setMinority.
+func (s *savedState) beginMinorityTimeline(node string, tl wal.Timeline) {
+	if s.wasMinorityPrimary(node) {
+		s.FirstMinorityTimeline = cmp.Or(s.FirstMinorityTimeline, s.MinorityTimeline)
+	} else {
+		s.FirstMinorityTimeline = 0
+	}
+	s.MinorityTimeline = tl
 }
 
 // wasMinorityPrimary reports whether node was the primary of the minority whose WAL this is.
@@ -313,8 +327,12 @@ func ReadTerm(stateFile, node string) cluster.Term {
 	}
 	term.Undecided = s.undecidedMinority(node) != nil
 	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Paused
+	const id = "epoch %d, minority timeline %d"
 	if s.LockEpoch > 0 || s.MinorityTimeline > 0 {
-		term.ID = fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)
+		term.ID = fmt.Sprintf(id, s.LockEpoch, s.MinorityTimeline)
+	}
+	if s.FirstMinorityTimeline > 0 {
+		term.FirstID = fmt.Sprintf(id, s.LockEpoch, s.FirstMinorityTimeline)
 	}
 	return term
 }

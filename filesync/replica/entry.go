@@ -83,7 +83,7 @@ type Entry struct {
 	Renamed bool         // the old name of a file that no other manager had under its new name
 	Unknown UnknownNames // of Owner, when this node last set the owner on disk
 	// AfterTerm is the term of this node in which it took this version from a peer, if that term
-	// was ending or was that of a minority.
+	// was ending or was that of a minority. Of minorities in a row, it is the first term.
 	AfterTerm string
 
 	decidedAt uint64 // order.received when this node decided to take the entry
