@@ -26,9 +26,11 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 	isOurs := owner == "" || owner == self.ID
 	// The WAL may be this cluster's own if its backups are on, or were on before.
 	wasOn := isOurs && !state.Runs[backups.Database].Began.IsZero()
-	if state.Since.IsZero() && !wasOn && contents.Database.SystemID != "" && contents.Database.SystemID == self.SystemID {
-		if err := r.checkTimelineIsNew(ctx, reg, contents.Database); err != nil {
-			return err
+	for _, db := range contents.Database.Databases {
+		if state.Since.IsZero() && !wasOn && db.SystemID == self.SystemID {
+			if err := r.checkTimelineIsNew(ctx, reg, db); err != nil {
+				return err
+			}
 		}
 	}
 	switch {

@@ -82,6 +82,28 @@ func TestTakeOverOfTheSameTimeline(t *testing.T) {
 	}
 }
 
+// An upgraded database has taken the repository over, and the operator reverts the machines.
+// pgBackRest would find two segments of one name, and fetch neither.
+func TestTakeOverBackFromAnotherDatabase(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.85"), t.Context()
+	n.host.Record.Info.SystemID = n.repo.mustList(t).Database.SystemID
+	n.publishLeader(t)
+	must(t, n.step(ctx))
+	n.fillSegment(t)
+	n.update(t, func(*backups.State) {})
+	must(t, n.step(ctx))
+	newRepository(t, n.host.Config.Backup.Repository, "127.71.5.86").saveFiles(t, time.Now())
+
+	n.update(t, func(s *backups.State) { s.Since = time.Time{} })
+	if err := n.repo.TurnOn(ctx, n.reg, true); !strings.Contains(errorText(err), "empty repository") {
+		t.Errorf("the repository has this timeline, and the take-over ends with %v", err)
+	}
+
+	must(t, os.RemoveAll(filepath.Join(n.repo.Database.Path, "archive/understudy", filepath.Base(filepath.Dir(pgtest.BinDir))+"-1")))
+	must(t, n.repo.TurnOn(ctx, n.reg, true)) // that WAL has expired
+}
+
 // The operator runs 'backup schedule --off', and later 'backup create'. No failover comes between.
 func TestBackupsOffAndOnAgain(t *testing.T) {
 	t.Parallel()

@@ -29,6 +29,10 @@ type Info struct {
 
 	SegmentSize wal.LSN // zero if no backup shows it
 
+	// Databases has an entry without backups for each database so far. The current one is the last.
+	// One that returns to the repository gets another entry, but a restore reads the WAL of both.
+	Databases []Info
+
 	archive string // the directory of the WAL
 }
 
@@ -92,8 +96,11 @@ func (r *Repository) Info(ctx context.Context) (info Info, err error) {
 	case s.Status.Code == statusMissingPath, s.Status.Code == statusMissingData, len(s.DB) == 0:
 		return info, ErrEmpty
 	}
+	for _, db := range s.DB {
+		info.SystemID, info.archive = db.SystemID.String(), fmt.Sprintf("archive/%s/%s-%d", stanza, db.Version, db.ID)
+		info.Databases = append(info.Databases, Info{SystemID: info.SystemID, archive: info.archive})
+	}
 	db := s.DB[len(s.DB)-1]
-	info.SystemID, info.archive = db.SystemID.String(), fmt.Sprintf("archive/%s/%s-%d", stanza, db.Version, db.ID)
 	info.Major, _ = strconv.Atoi(db.Version)
 	for _, b := range s.Backup {
 		if last, err := backups.ParseSegment(b.Archive.Stop, 1); err == nil && b.Database.ID == db.ID {
