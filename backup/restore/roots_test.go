@@ -68,6 +68,30 @@ func TestRestoreRemovesNothingThatOnlyTheBackupAfterCovers(t *testing.T) {
 	}
 }
 
+// A folder was renamed or unlisted before the next backup, and is back now. No backup has its last
+// files.
+func TestRestoreKeepsTheLastFilesOfAFolderThatTheBackupAfterLacks(t *testing.T) {
+	t.Parallel()
+	ctx, h := t.Context(), newHost(t)
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	save := func(at time.Time, roots ...string) {
+		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at}, h.Layout.Root, roots, func(string) {}))
+	}
+	writeFiles(t, h, "old", "data/a", "other/a")
+	must(t, repo.Init(ctx))
+	save(time.Now().Add(-time.Minute), "data", "other")
+	writeFiles(t, h, "old", "data/uploaded")
+	at := time.Now()
+	save(at.Add(time.Minute), "other")
+	writeFiles(t, h, "later", "data/new")
+	all, err := repo.List(ctx)
+	must(t, err)
+	h.Config.Files = []config.Folder{{Path: h.Layout.Root + "/data"}}
+
+	restoreFiles(t, h, repo, backup.Point{At: at, Before: all[0], After: all[1]},
+		map[string]string{"data/a": "old", "data/uploaded": "old", "data/new": ""})
+}
+
 func writeFiles(t *testing.T, h *Host, text string, names ...string) {
 	for _, name := range names {
 		file := filepath.Join(h.Layout.Root, name)

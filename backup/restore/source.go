@@ -316,7 +316,17 @@ func (p *past) spareUntil() time.Time {
 	if after := p.point.After; p.Registry == nil && (after.ID == "" || after.Unmerged) {
 		return p.point.At
 	}
+	for _, folder := range p.folders() {
+		if p.point.After.ID != "" && p.hasSaved(p.point.Before, folder) && !p.hasSaved(p.point.After, folder) {
+			return p.point.At
+		}
+	}
 	return time.Time{}
+}
+
+// hasSaved reports whether a backup that files has read covers a whole folder.
+func (p *past) hasSaved(b backups.FileBackup, folder cluster.FilePath) bool {
+	return slices.ContainsFunc(b.RootsIn(p.listed[cluster.FilePath(b.ID)]), func(root cluster.FilePath) bool { return root.Contains(folder) })
 }
 
 // withVanished adds the files that the backup before may have missed. The versions may lack
