@@ -48,6 +48,11 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 		return fmt.Errorf("the repository belongs to cluster %s, whose last backup is from %s. If this cluster replaces that one, add --take-over; "+
 			"otherwise choose another backup.repository", owner, since.Local().Format(time.DateTime))
 	}
+	if !isOurs {
+		if err := backups.CheckRetention(contents.Database.Backups, r.Database.KeepDays, time.Now()); err != nil {
+			return err
+		}
+	}
 	if err := r.create(ctx); err != nil {
 		return err
 	}

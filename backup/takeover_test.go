@@ -174,3 +174,24 @@ func TestTasksFailAfterAChangeOfRepository(t *testing.T) {
 		t.Error("the latest commits are not archived")
 	}
 }
+
+// All hosts are lost, and the new understudy.yaml lacks the former keep_days.
+func TestTakeOverWithALowerKeepDays(t *testing.T) {
+	t.Parallel()
+	n, ctx := newActiveNode(t, "127.71.5.87"), t.Context()
+	// pgBackRest dates a backup by the database's clock.
+	n.execute(t, "alter function pg_catalog.clock_timestamp rename to real_time")
+	for _, age := range []string{"300 days", "160 days 12 hours", "1 day"} {
+		n.execute(t, "create or replace function pg_catalog.clock_timestamp() returns timestamptz return real_time() - interval '"+age+"'")
+		must(t, n.repo.Database.Backup(ctx, true, "a", nil, func(string) {}))
+	}
+	must(t, n.repo.Files.Backup(ctx, backups.FileBackup{At: time.Now(), Cluster: "lost"}, n.host.Layout.Root, []string{"etc"}, func(string) {}))
+
+	for _, n.repo.Database.KeepDays = range []int{14, 159} {
+		if err := n.repo.TurnOn(ctx, n.reg, true); !strings.Contains(errorText(err), "at least 160") {
+			t.Errorf("with keep_days %d, the take-over ends with %v", n.repo.Database.KeepDays, err)
+		}
+	}
+	n.repo.Database.KeepDays = 160
+	must(t, n.repo.TurnOn(ctx, n.reg, true))
+}
