@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -30,6 +31,7 @@ type rejoiner struct {
 	progress *standbyProgress
 
 	startedIn cluster.Epoch // of the last rejoin; only the driver uses it
+	hasCopied atomic.Bool   // the running rejoin only waits for WAL, which any active node can send
 
 	// Only the task uses these:
 	rewound   rewindCause   // for which a rewind was last tried
@@ -58,9 +60,10 @@ func (r *rejoiner) start(ctx context.Context, epoch cluster.Epoch) {
 }
 
 // cancelOutdated ends a rejoin when its source has a successor. A source that hangs keeps its
-// connections open, and neither pg_basebackup nor pg_rewind would ever give up.
+// connections open, and neither pg_basebackup nor pg_rewind would ever give up. A finished copy
+// stays: the next rejoin would replace it by a clone.
 func (r *rejoiner) cancelOutdated(active cluster.Leader) {
-	if r.task.isRunning(cluster.Rejoin) && active.HasPromoted() && active.Epoch != r.startedIn {
+	if r.task.isRunning(cluster.Rejoin) && !r.hasCopied.Load() && active.HasPromoted() && active.Epoch != r.startedIn {
 		r.task.cancel()
 	}
 }
@@ -132,6 +135,8 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		r.failure = err
 		return err
 	}
+	r.hasCopied.Store(true)
+	defer r.hasCopied.Store(false)
 	r.db.forgetPosition()
 	if err := r.recordRebuilt(ctx, active); err != nil {
 		return err
