@@ -267,7 +267,7 @@ func (p *follower) replaceFiles(have, want files) (kept string, err error) {
 	if kept, err = p.keep(have); err != nil {
 		return "", fmt.Errorf("keep the previous version in %s: %w", p.versions, withoutNames(err))
 	}
-	if err = p.tree.write(have, want); errors.Is(err, syscall.EROFS) && p.wasWritable {
+	if err = p.tree.write(have, want); errors.Is(err, syscall.EROFS) && p.wasWritable && !p.tree.isWritable() {
 		err = errStaleSandbox
 	} else if errors.Is(err, syscall.EROFS) {
 		err = fmt.Errorf("%w; run 'understudy install-permissions', and restart understudy-config-helper", err)

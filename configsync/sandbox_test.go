@@ -20,9 +20,7 @@ func TestHelperEndsOnceWhenAFolderBecomesReadOnly(t *testing.T) {
 	a, b := hosts[0], hosts[1]
 	b.follow(a)
 	b.restart(0)
-	must(t, syscall.Mount(b.path(app), b.path(app), "", syscall.MS_BIND, ""))
-	t.Cleanup(func() { _ = syscall.Unmount(b.path(app), syscall.MNT_DETACH) })
-	must(t, syscall.Mount("", b.path(app), "", syscall.MS_BIND|syscall.MS_REMOUNT|syscall.MS_RDONLY, ""))
+	mountReadOnly(t, b.path(app))
 	a.write("secret", "two", 0o640)
 	a.lead(1)
 	serveOneRound := func(patience time.Duration) error {
@@ -46,4 +44,34 @@ func TestHelperEndsOnceWhenAFolderBecomesReadOnly(t *testing.T) {
 		t.Errorf("the helper ends again: %v", err)
 	}
 	b.problemIs("install-permissions")
+}
+
+// No restart opens a read-only mount inside the folder. Each one would keep another copy of the
+// files, and so push out the earlier versions.
+func TestHelperStaysIfOnlyASubfolderIsReadOnly(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	a.write("keys/key", "one", 0o640)
+	a.lead(1)
+	b.follow(a)
+	mountReadOnly(t, b.path("keys"))
+	b.restart(0)
+	a.write("keys/key", "two", 0o640)
+	a.lead(1)
+	b.follow(a)
+	b.problemIs("read-only file system")
+	if b.store.needsRestart.Load() {
+		t.Error("the helper ends, and would do so after each start")
+	}
+}
+
+func mountReadOnly(t *testing.T, dir string) {
+	t.Helper()
+	must(t, syscall.Mount(dir, dir, "", syscall.MS_BIND, ""))
+	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
+	must(t, syscall.Mount("", dir, "", syscall.MS_BIND|syscall.MS_REMOUNT|syscall.MS_RDONLY, ""))
 }
