@@ -13,9 +13,7 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 
-	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/accounts"
@@ -272,44 +270,15 @@ func CheckRoom(dir string, files []cluster.FileVersion) error {
 	return nil
 }
 
-// ListFiles lists a backup of files. The ID of each file is that of the backup. It may need a
-// temporary directory below work.
-func (r *Repository) ListFiles(ctx context.Context, b backups.FileBackup, work string) (backups.Listing, error) {
+// ListFiles lists a backup of files. The ID of each file is that of the backup.
+func (r *Repository) ListFiles(ctx context.Context, b backups.FileBackup) (backups.Listing, error) {
 	if b.ID == "" {
 		return backups.Listing{}, nil
 	}
 	files, err := r.Files.Files(ctx, b.ID)
-	if errors.Is(err, restic.ErrBinaryNames) {
-		files, err = r.listUnpacked(ctx, b.ID, files, work)
-	}
 	for i, f := range files {
 		uid, gid := f.Owner.UID, f.Owner.GID
 		files[i].ID, files[i].Owner = cluster.FilePath(b.ID), &cluster.FileOwner{UID: uid, GID: gid, User: b.Users[uid], Group: b.Groups[gid]}
 	}
 	return backups.Listing{At: b.At, Files: normalize(files)}, err
-}
-
-// listUnpacked unpacks a backup to get its true names. That loses the ctimes, so they come from
-// restic's list. Names that look the same in that list get the latest of their ctimes.
-func (r *Repository) listUnpacked(ctx context.Context, id string, listed []cluster.FileVersion, work string) ([]cluster.FileVersion, error) {
-	dir := filepath.Join(work, "listing")
-	defer os.RemoveAll(dir)
-	if err := errors.Join(os.RemoveAll(dir), CheckRoom(work, listed)); err != nil {
-		return nil, err
-	}
-	if err := r.Files.Restore(ctx, id, dir, nil); err != nil {
-		return nil, err
-	}
-	changed := map[cluster.FilePath]time.Time{}
-	for _, f := range listed {
-		if f.Changed.After(changed[f.Path]) {
-			changed[f.Path] = f.Changed
-		}
-	}
-	files, err := Roots{dir, map[cluster.FilePath]*ignores.Patterns{"": nil}}.Walk()
-	for i, f := range files {
-		asListed := cluster.FilePath([]rune(f.Path)) // like JSON, this replaces each invalid byte
-		files[i].Changed = cmp.Or(changed[asListed], f.Changed)
-	}
-	return files, err
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-// Such a backup is unpacked to list it, and that gives every file a new ctime.
 func TestANameThatIsNotUTF8DoesNotChangeWhichFilesComeBack(t *testing.T) {
 	t.Parallel()
 	r := newRepository(t, pgtest.Dir(t), "127.71.2.97")
@@ -27,7 +26,7 @@ func TestANameThatIsNotUTF8DoesNotChangeWhichFilesComeBack(t *testing.T) {
 	must(t, os.WriteFile(dir+"/empty/later", nil, 0o644))
 	b := backups.FileBackup{At: at.Add(time.Second), Node: "a", Cluster: r.host.Record.Info.ID}
 	must(t, r.Files.Backup(t.Context(), b, r.host.Layout.Root, []string{"uploads"}, func(string) {}))
-	after, err := r.ListFiles(t.Context(), r.mustList(t).Files[0], pgtest.Dir(t))
+	after, err := r.ListFiles(t.Context(), r.mustList(t).Files[0])
 	must(t, err)
 
 	before := backups.Listing{At: at.Add(-time.Hour)}

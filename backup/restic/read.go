@@ -98,9 +98,6 @@ func readTag(b *backups.FileBackup, tag string) {
 	}
 }
 
-// ErrBinaryNames means that a backup has a name that is not UTF-8, which restic cannot list.
-var ErrBinaryNames = errors.New("the backup has names that are not UTF-8")
-
 // Files lists a backup. The files lack the names of their owners, and the targets of links.
 func (r *Repository) Files(ctx context.Context, id string) (files []cluster.FileVersion, err error) {
 	var invalid error
@@ -121,9 +118,6 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 			if err := json.Unmarshal([]byte(line), &n); err != nil {
 				invalid = fmt.Errorf("list the files of backup %s: %w", id[:8], err)
 			}
-			if strings.ContainsRune(n.Path, utf8.RuneError) {
-				invalid = cmp.Or(invalid, ErrBinaryNames)
-			}
 			if n.Path != "" {
 				files = append(files, cluster.FileVersion{File: cluster.File{Path: cluster.FilePath(n.Path), Size: n.Size, Written: n.MTime},
 					Changed: n.CTime, Mode: n.Mode, Owner: &cluster.FileOwner{UID: n.UID, GID: n.GID}})
@@ -132,7 +126,33 @@ func (r *Repository) Files(ctx context.Context, id string) (files []cluster.File
 	if !isOpened {
 		invalid = fmt.Errorf("list the files of backup %s: restic cannot open it: %s", id[:8], complaint)
 	}
-	return files, cmp.Or(err, invalid)
+	isMangled := func(f cluster.FileVersion) bool { return strings.ContainsRune(string(f.Path), utf8.RuneError) }
+	if err = cmp.Or(err, invalid); err != nil || !slices.ContainsFunc(files, isMangled) {
+		return files, err
+	}
+	plain, err := r.read(ctx, command.Op{Label: "list the names of backup " + id[:8], Argv: []string{"ls", "--quiet", id}})
+	if err == nil && !takeNames(files, plain) {
+		err = fmt.Errorf("list the names of backup %s: restic's two lists differ", id[:8])
+	}
+	return files, err
+}
+
+// takeNames gives the files their names from restic's plain list, and reports whether that list
+// matches. JSON has replaced each byte that is not UTF-8 with one character. The plain list has the
+// true bytes in the same order, but only the number of characters tells where a name ends.
+func takeNames(files []cluster.FileVersion, plain string) bool {
+	for i, f := range files {
+		end := 0
+		for _, want := range f.Path {
+			got, size := utf8.DecodeRuneInString(plain[end:])
+			if got != want || size == 0 {
+				return false
+			}
+			end += size
+		}
+		files[i].Path, plain = cluster.FilePath(plain[:end]), strings.TrimPrefix(plain[end:], "\n")
+	}
+	return plain == ""
 }
 
 // CountFiles returns the number of regular files in a backup. It ignores the cache, so it fails if

@@ -56,8 +56,8 @@ func damagedAmong(paths []cluster.FilePath, stderr string) (damaged []cluster.Fi
 // After an error, any file in dir may be wrong. With paths, the error may be a *DamagedError.
 func (r *Repository) Restore(ctx context.Context, id, dir string, paths []cluster.FilePath) error {
 	argv := []string{"restore", "--no-cache", "--target=" + dir}
-	for _, p := range paths {
-		argv = append(argv, "--include="+patternCharacter.ReplaceAllString(string(p), "?"))
+	for _, p := range paths { // a wildcard could bring another file, which restic may take for a hard link
+		argv = append(argv, "--include="+patternCharacter.ReplaceAllString(string(p), `\$0`))
 	}
 	var stderr strings.Builder
 	_, err := r.read(ctx, command.Op{Label: "fetch files of backup " + id[:8], Argv: append(argv, "--", id),

@@ -1,8 +1,10 @@
 package restore
 
 import (
+	"cmp"
 	"errors"
 	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 	"time"
@@ -32,17 +34,62 @@ func TestAReusedInodeCannotPassForAClosedFile(t *testing.T) {
 	})
 }
 
+// The application removes a closed file that restic has read, and its own file gets that inode.
+func TestNoNameGivesAReusedInodeTheDataOfAClosedFile(t *testing.T) {
+	t.Parallel()
+	for what, name := range map[string]string{"not UTF-8": "z/caf\xe9", "a pattern for the closed file": "?/key"} {
+		t.Run(what, func(t *testing.T) {
+			t.Parallel()
+			h := newHost(t)
+			dir, app := h.Layout.Root+"/data/", cmp.Or(os.Geteuid(), 4321)
+			secret, own := dir+"0/key", dir+name
+			writeFiles(t, h, "a secret", "data/0/key")
+			writeFiles(t, h, "", "data/"+filepath.Dir(name)+"/keep")
+			must(t, errors.Join(os.Chmod(secret, 0o600), os.Link(secret, secret+".old")))
+			from, listing := backUpWithPause(t, h, []string{secret}, func() {
+				must(t, errors.Join(os.Remove(secret+".old"), os.Rename(secret, own), os.WriteFile(own, []byte("harmless"), 0),
+					os.Chown(own, app, -1), os.Chmod(own, 0o644), os.Link(own, own+"2")))
+			})
+			for _, f := range listing.Files {
+				if f.Path == "/data/0/key" && (f.Owner.UID != os.Geteuid() || f.Mode != 0o600) {
+					t.Errorf("the closed file has %s", describeAccess(f))
+				}
+			}
+			checkFetch(t, from, listing, map[cluster.FilePath]string{"/data/0/key": "a secret", cluster.FilePath("/data/" + name): "harmless"})
+		})
+	}
+}
+
 // restoreReusedInodes calls change for each new file, with the time of the one that had its inode.
 func restoreReusedInodes(t *testing.T, change func(name string, old time.Time) error) {
 	t.Helper()
-	ctx, h := t.Context(), newHost(t)
+	h := newHost(t)
 	dir, old, later := h.Layout.Root+"/data/", "old mail", "new mail"
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	writeFiles(t, h, old, "data/a", "data/b", "data/m", "data/z/keep")
-	must(t, errors.Join(os.Link(dir+"b", dir+"c"), repo.Init(ctx)))
+	writeFiles(t, h, old, "data/1", "data/2", "data/z/keep")
+	must(t, os.Link(dir+"2", dir+"3"))
+	from, listing := backUpWithPause(t, h, []string{dir + "1", dir + "2"}, func() {
+		// Not every file system reuses an inode at once, so the test moves it.
+		for _, name := range []string{"1", "2"} {
+			to := dir + "z/" + name
+			was, err := os.Stat(dir + name)
+			must(t, err)
+			must(t, errors.Join(os.Rename(dir+name, to), os.WriteFile(to, []byte(later), 0o644), os.Link(to, to+".sent")))
+			must(t, change(to, was.ModTime()))
+		}
+	})
+	checkFetch(t, from, listing, map[cluster.FilePath]string{"/data/1": old, "/data/2": old, "/data/z/1": later, "/data/z/2": later})
+}
 
-	// A lease stops restic at the file m.
-	gate, err := os.Open(dir + "m")
+// backUpWithPause backs up the folder data. It calls meanwhile when restic has read the given files,
+// and has not opened any name that sorts after 5.
+func backUpWithPause(t *testing.T, h *Host, read []string, meanwhile func()) (*past, backups.Listing) {
+	t.Helper()
+	ctx, repo := t.Context(), &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	writeFiles(t, h, "gate", "data/5")
+	must(t, repo.Init(ctx))
+
+	// A lease stops restic at that file.
+	gate, err := os.Open(h.Layout.Root + "/data/5")
 	must(t, err)
 	defer gate.Close()
 	_, err = unix.FcntlInt(gate.Fd(), unix.F_SETLEASE, unix.F_WRLCK)
@@ -53,43 +100,40 @@ func restoreReusedInodes(t *testing.T, change func(name string, old time.Time) e
 	}()
 	must(t, wait.Until(ctx, 10*time.Millisecond, func() (bool, error) {
 		lease, err := unix.FcntlInt(gate.Fd(), unix.F_GETLEASE, 0)
-		return lease != unix.F_WRLCK && isUnused(dir+"a") && isUnused(dir+"b") || len(done) > 0, err
+		return lease != unix.F_WRLCK && !slices.ContainsFunc(read, isOpen) || len(done) > 0, err
 	}))
-	// Not every file system reuses an inode at once, so the test moves it.
-	for _, name := range []string{"a", "b"} {
-		to := dir + "z/" + name
-		was, err := os.Stat(dir + name)
-		must(t, err)
-		must(t, errors.Join(os.Rename(dir+name, to), os.WriteFile(to, []byte(later), 0o644), os.Link(to, to+".sent")))
-		must(t, change(to, was.ModTime()))
-	}
+	meanwhile()
 	must(t, errors.Join(gate.Close(), <-done))
 
 	all, err := repo.List(ctx)
 	must(t, err)
-	from := &past{Host: h, repo: &backup.Repository{Files: repo}, listed: map[cluster.FilePath][]cluster.FileVersion{}}
+	from := &past{Host: h, repo: &backup.Repository{Files: repo}, work: stage(t.TempDir()), listed: map[cluster.FilePath][]cluster.FileVersion{}}
 	listing, err := from.list(ctx, all[0])
 	must(t, err)
-	want := map[cluster.FilePath]string{"/data/a": old, "/data/b": old, "/data/z/a": later, "/data/z/b": later}
+	return from, listing
+}
+
+// checkFetch fetches the files of a listing that want names, and compares their content.
+func checkFetch(t *testing.T, from *past, listing backups.Listing, want map[cluster.FilePath]string) {
+	t.Helper()
 	files := slices.DeleteFunc(slices.Clone(listing.Files), func(f cluster.FileVersion) bool { return want[f.Path] == "" })
-	to := stage(t.TempDir())
-	if err := from.fetch(ctx, files, to); err != nil || len(files) != len(want) {
+	if err := from.fetch(t.Context(), files, from.work); err != nil || len(files) != len(want) {
 		t.Errorf("the fetch of %d files ends with %v", len(files), err)
 	}
 	for _, f := range files {
-		if text, _ := os.ReadFile(to.file(f)); string(text) != want[f.Path] {
-			t.Errorf("%s has %q, want %q", f.Path, text, want[f.Path])
+		if text, _ := os.ReadFile(from.work.file(f)); string(text) != want[f.Path] {
+			t.Errorf("%q with %s has %q, want %q", f.Path, describeAccess(f), text, want[f.Path])
 		}
 	}
 }
 
-// isUnused reports whether no process has a file open.
-func isUnused(name string) bool {
+// isOpen reports whether a process may have a file open.
+func isOpen(name string) bool {
 	file, err := os.Open(name)
 	if err != nil {
-		return false
+		return true
 	}
 	defer file.Close()
 	_, err = unix.FcntlInt(file.Fd(), unix.F_SETLEASE, unix.F_WRLCK)
-	return err == nil
+	return err != nil
 }

@@ -209,7 +209,7 @@ func (p *past) list(ctx context.Context, b backups.FileBackup) (l backups.Listin
 	if files, ok := p.listed[cluster.FilePath(b.ID)]; ok {
 		return backups.Listing{At: b.At, Files: files}, nil
 	}
-	l, err = p.repo.ListFiles(ctx, b, string(p.work))
+	l, err = p.repo.ListFiles(ctx, b)
 	p.listed[cluster.FilePath(b.ID)] = l.Files
 	return l, err
 }
