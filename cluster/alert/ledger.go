@@ -116,8 +116,10 @@ func (l *Ledger) Advance(in Input) {
 	for _, a := range in.Tracker.current { // those that come before their cause in the list
 		l.raise(in, a, l.belongsToOpenIncident(in, a))
 	}
+	// A monitor that thaws may not know of a failover yet, and its clock may not show the pause.
+	isBehind := max(in.View.Elected.Epoch, in.View.Leader.Epoch) < l.Epoch
 	for _, a := range l.Alarms() {
-		if in.CanJudge(a) && in.Tracker.isGone(a) {
+		if !isBehind && in.CanJudge(a) && in.Tracker.isGone(a) {
 			l.clear(in, a)
 		}
 	}

@@ -22,9 +22,9 @@ const (
 // Tracker knows how long each problem has lasted, so that a short one raises no alarm. Every
 // monitor keeps one in memory, to be ready when it becomes the sender.
 type Tracker struct {
-	began   time.Time
+	began   time.Time // of the first snapshot, or the first after a pause
 	now     time.Time
-	stale   time.Time // of the last snapshot without Consul, or else the first
+	stale   time.Time // of the last snapshot without Consul, or else began
 	current []health.Alarm
 	seen    map[string]span // by key, and by causeKey
 }
@@ -40,7 +40,11 @@ func (s span) hasLasted(hold time.Duration, now time.Time) bool {
 func (t *Tracker) Observe(snapshot health.Snapshot) {
 	before, now, alarms := t.now, snapshot.At, health.Alarms(snapshot)
 	if t.seen == nil {
-		t.began, t.stale, t.seen = now, now, map[string]span{}
+		t.seen = map[string]span{}
+	}
+	// A monitor that was frozen is like a new one: it has not seen that any problem was gone.
+	if now.Sub(before) >= clearAfter {
+		t.began, t.stale = now, now
 	}
 	if snapshot.IsStale() {
 		t.stale = now
