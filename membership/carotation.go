@@ -147,13 +147,24 @@ func (s CARotation) ask(ctx context.Context) (view cluster.View, has map[string]
 	return view, has, nil
 }
 
-// all calls do for every current member.
+// all calls do for every member, also for one that is admitted meanwhile. That one has the CAs of a
+// manager that may not have had its turn yet.
 func (s CARotation) all(ctx context.Context, what string, do func(cluster.Node) error) error {
-	view, err := s.View(ctx)
-	if err != nil {
-		return err
+	var done []string
+	for {
+		view, err := s.View(ctx)
+		if err != nil {
+			return err
+		}
+		names := slices.DeleteFunc(s.order(view), func(name string) bool { return slices.Contains(done, name) })
+		if len(names) == 0 {
+			return nil
+		}
+		if err := s.inTurn(view, names, what, do); err != nil {
+			return err
+		}
+		done = append(done, names...)
 	}
-	return s.inTurn(view, s.order(view), what, do)
 }
 
 func (s CARotation) inTurn(view cluster.View, names []string, what string, do func(cluster.Node) error) error {

@@ -47,9 +47,11 @@ func newMembers(t *testing.T) *members {
 }
 
 // admit admits a node through n1.
-func (m *members) admit(name string, kind cluster.Kind) {
+func (m *members) admit(name string, kind cluster.Kind) { m.admitThrough("n1", name, kind) }
+
+func (m *members) admitThrough(manager, name string, kind cluster.Kind) {
 	m.t.Helper()
-	d, by := certs.Dir(filepath.Join(m.t.TempDir(), name)), m.dirs["n1"]
+	d, by := certs.Dir(filepath.Join(m.t.TempDir(), name)), m.dirs[manager]
 	if name == "n1" {
 		d = by
 	}
@@ -247,6 +249,27 @@ func TestCARotationWithNewcomer(t *testing.T) {
 			t.Errorf("admitted at call %d: %v", at, err)
 		}
 		m.ended(fmt.Sprintf("admitted at call %d", at), was)
+	}
+}
+
+// A manager answers only after its clone, and the clone needs a source whose CA it trusts.
+func TestCARotationWithNewcomerThatClones(t *testing.T) {
+	for at := 4; at <= 10; at++ {
+		m, where := newMembers(t), fmt.Sprintf("admitted at call %d", at)
+		was := m.ca()
+		m.away, m.each = "n3", func() {
+			if m.calls == at {
+				m.admitThrough("n2", "n3", cluster.Manager)
+			}
+		}
+		if err := m.run("n1"); !errors.Is(err, errBroken) {
+			t.Fatalf("%s: %v", where, err)
+		}
+		must(t, m.sign(m.dirs["n1"], "n1")) // each round gives PostgreSQL a certificate of the signing CA
+		m.mustTrustEachOther(where)
+		m.away = ""
+		must(t, m.run("n1"))
+		m.ended(where, was)
 	}
 }
 
