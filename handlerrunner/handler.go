@@ -205,7 +205,7 @@ func (h *Handler) step(ctx context.Context) {
 	o := h.observe(ctx)
 	h.hasObserved.Store(true)
 	h.events.record(ctx, o)
-	h.healer.cancelOutdatedClaim(o.View)
+	h.healer.cancelOutdatedClaim(o)
 	h.rejoiner.cancelOutdated(o.View.Leader)
 	d := cluster.Decide(o)
 	if d.To != o.State {

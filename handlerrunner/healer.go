@@ -43,10 +43,13 @@ func (h *healer) start(ctx context.Context, epoch cluster.Epoch) {
 	})
 }
 
-// cancelOutdatedClaim ends a claim to a node that is no longer active. A dead host does not answer,
-// and the claim would keep this node from holding an election, or from asking the successor.
-func (h *healer) cancelOutdatedClaim(v cluster.View) {
-	if h.task.isRunning(cluster.Claim) && (!v.Leader.Held || v.Elected.Epoch != h.claimedIn) {
+// cancelOutdatedClaim ends a claim to a node that is no longer active, or no longer reachable. No
+// answer comes, and the claim would keep this node from holding an election, from asking the
+// successor, or from serving its minority. No answer is needed either: Consul shows a claim that was
+// granted, and a refused one is sent again.
+func (h *healer) cancelOutdatedClaim(o cluster.Observation) {
+	cutOff := o.Verdict.IsCutOff() && o.Fresh != cluster.Yes
+	if h.task.isRunning(cluster.Claim) && (cutOff || !o.View.Leader.Held || o.View.Elected.Epoch != h.claimedIn) {
 		h.task.cancel()
 	}
 }
