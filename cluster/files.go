@@ -137,7 +137,7 @@ type FilesWait struct {
 // needs it to tell the application's files from changes on a standby, also after a crash.
 type Term struct {
 	ID        string // changes before the node starts to serve clients; empty: it never has
-	FirstID   string // if it has served minorities in a row on one database, the ID of the first
+	FirstID   string // of the terms up to its last minority, the first since it followed a node
 	Serving   bool   // it may serve clients now
 	Promoting bool   // it is about to serve the majority
 	Minority  bool   // it serves a minority partition

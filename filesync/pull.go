@@ -225,7 +225,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	touched := map[string]bool{}
 	term := p.engine.opts.Term()
 	phase := p.terms.phase(term)
-	mayBeReplaced := phase == termMinority || phase == termEnding && !term.Promoting
+	mayBeReplaced := phase == termMinority || phase != termServing && !term.Promoting
 	for _, j := range jobs {
 		j.inTerm = phase != termClosed
 		if mayBeReplaced && j.Action == replica.Follow {

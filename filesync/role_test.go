@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // Of two hosts, b serves as a minority while a is off. When a boots, the leader key still names it
@@ -192,4 +193,29 @@ func TestASecondMinorityDoesNotKnowTheMajoritysFiles(t *testing.T) {
 		}
 	}
 	allHave(t, withConflictCopies(t, map[string]string{"41": "majority", "42": "majority"}, a, "upload 41", "upload 42"), a, b)
+}
+
+// An export can take long, and a boot closes a term at once. The database is still that of the term.
+func TestAMinorityDoesNotKnowFilesFromAfterItsClosedTerm(t *testing.T) {
+	_, a, b := pair(t)
+	b.stop()
+	var term atomic.Value
+	term.Store(cluster.Term{ID: "first", Epoch: 1})
+	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+	b.opts.LateWrites = time.Millisecond
+	b.run()
+	eventually(t, "the term is closed", func() bool {
+		state, _ := statefile.Read[termsState](b.engine.stateDir.termsFile(b.engine.folders[0].ID))
+		return state.Closed == "first"
+	})
+	a.write("41", "majority")
+	a.sendTo(b)
+
+	term.Store(cluster.Term{ID: "second", FirstID: "first", Serving: true, Minority: true, Undecided: true, Epoch: 1})
+	b.write("41", "upload")
+	b.sendTo(a)
+	if got := a.read("41"); got != "majority" {
+		t.Fatalf("the majority's file now reads %q", got)
+	}
+	allHave(t, withConflictCopies(t, map[string]string{"41": "majority"}, a, "upload"), a, b)
 }

@@ -52,8 +52,8 @@ func rememberingLastTerm(read func() cluster.Term, knowsEpochAfter func(cluster.
 	}
 }
 
-// firstTermID is the value of Entry.AfterTerm in a term. Minorities in a row share it, because their
-// database knows nothing of the files that have arrived in between.
+// firstTermID is the value of Entry.AfterTerm in a term. A minority shares it with the term before,
+// if its database has followed no node since. It then knows nothing of the files that have arrived.
 func firstTermID(term cluster.Term) string { return cmp.Or(term.FirstID, term.ID) }
 
 // terms knows whether the application may have written to a folder on this node. That is so from

@@ -353,7 +353,7 @@ func (m *minority) promote(ctx context.Context, view cluster.View) error {
 	}
 	gap := view.TimelinesToSkip(m.Node, at.Timeline, m.state.get().MinorityTimeline)
 	err = m.state.exclusively(func() error {
-		m.state.set(func(n *nodeState) { n.beginMinorityTimeline(m.Node, at.Timeline+wal.Timeline(gap)+1) })
+		m.state.set(func(n *nodeState) { n.beginMinorityTimeline(m.Node, at.Timeline, at.Timeline+wal.Timeline(gap)+1) })
 		return m.state.setMinority(&own)
 	})
 	if err != nil {

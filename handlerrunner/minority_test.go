@@ -1,13 +1,15 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"path/filepath"
+	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/cluster/wal"
-	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // A node follows its minority's primary only if it has not diverged from it. Otherwise it would
@@ -50,29 +52,52 @@ func TestCanFollow(t *testing.T) {
 	}
 }
 
-// Minorities in a row share a first term, until the node takes the WAL of another one.
-func TestMinoritiesInARowShareTheirFirstTerm(t *testing.T) {
-	file := filepath.Join(t.TempDir(), "handler.json")
-	var s savedState
-	serve := func(tl wal.Timeline) cluster.Term {
-		s.beginMinorityTimeline("a", tl)
-		s.Minority = &cluster.Partition{Active: "a"}
-		if err := statefile.Write(file, s); err != nil {
-			t.Fatal(err)
-		}
-		return ReadTerm(file, "a")
-	}
-	for i, followed := range []*cluster.Partition{nil, {Active: "b"}, nil} {
-		s.Minority = followed
-		tl := wal.Timeline(100*i + 20)
-		first := serve(tl)
-		if first.FirstID != "" {
-			t.Errorf("%+v continues an earlier term, although the node has followed %+v", first, followed)
-		}
-		for _, next := range []cluster.Term{serve(tl + 20), serve(tl + 40)} {
-			if next.ID == first.ID || next.FirstID != first.ID {
-				t.Errorf("%+v does not continue %+v", next, first)
-			}
-		}
+// file-sync notes the first term with each file that arrives. A minority must keep that term for as
+// long as its database has followed no other node, and only that long.
+func TestAMinorityKeepsTheFirstTermOfItsDatabase(t *testing.T) {
+	for name, c := range map[string]struct {
+		before, between string
+		keeps           bool
+	}{
+		"a second minority": {
+			"partition c; verdict c minority; wait 15s; idle c; fill-disk c; heal; wait 5s", "partition c; free-disk c", true},
+		"a failed promotion in between": {
+			"partition c; verdict c minority; wait 15s; idle c; fill-disk c; heal; wait 5s",
+			"fail-promotes c 1; isolate-at c lock; free-disk c; wait 5s", true},
+		"a former active node": {
+			"set-active a c; wait 5s; partition c; wait 30s", "", true},
+		"a former active node that has followed": {
+			"set-active a c; wait 5s; set-active c a; wait 5s", "", false},
+		"a minority that has lost": {
+			"partition c; verdict c minority; wait 15s; idle c; write a; wait 10s", "heal; wait 20s", false},
+		"a minority that has won": {
+			"partition c; verdict c minority; wait 15s; idle c", "heal; wait 20s", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			oneAtATime(t)
+			synctest.Test(t, func(t *testing.T) {
+				w := newWorld(t)
+				go w.client()
+				defer w.end()
+				termAfter := func(commands string) cluster.Term {
+					for command := range strings.SplitSeq(commands, ";") {
+						if words := strings.Fields(command); len(words) > 0 {
+							if err := w.do(words); err != nil {
+								t.Fatalf("%s: %v", command, err)
+							}
+						}
+					}
+					return ReadTerm(filepath.Join(w.dir, "c.json"), "c")
+				}
+				first := termAfter("trio; idle a; " + c.before)
+				next := termAfter(c.between + "; partition c; wait 10s; verdict c minority; wait 10s")
+				if !next.Minority || next.ID == first.ID {
+					t.Fatalf("c serves no new minority: %+v after %+v", next, first)
+				}
+				if keeps := cmp.Or(next.FirstID, next.ID) == cmp.Or(first.FirstID, first.ID); keeps != c.keeps {
+					t.Errorf("%+v follows %+v; want the same first term: %v", next, first, c.keeps)
+				}
+			})
+		})
 	}
 }

@@ -161,7 +161,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 		return err
 	}
 	// From here on, acknowledged commits are the cluster's and not a minority's.
-	if err := p.state.exclusively(func() error { return p.state.setMinority(nil) }); err != nil {
+	if err := p.state.exclusively(p.state.forgetMinorities); err != nil {
 		return err
 	}
 	if err := p.Postgres.AllowClients(ctx, true); err != nil {

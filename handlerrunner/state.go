@@ -49,19 +49,27 @@ type savedState struct {
 	MinorityLost bool `json:"minority_lost,omitempty"`
 	// MinorityTimeline is the last timeline that this node made for a minority.
 	MinorityTimeline wal.Timeline `json:"minority_timeline,omitempty"`
-	// FirstMinorityTimeline is the first one, if the node has made several without following another
-	// node in between.
-	FirstMinorityTimeline wal.Timeline `json:"first_minority_timeline,omitempty"`
+	// FirstTerm is cluster.Term.FirstID, from a minority until this node opens as the active node.
+	FirstTerm string `json:"first_term,omitempty"`
 }
 
-// beginMinorityTimeline notes a timeline that node makes for a minority. Call it before setMinority.
-func (s *savedState) beginMinorityTimeline(node string, tl wal.Timeline) {
-	if s.wasMinorityPrimary(node) {
-		s.FirstMinorityTimeline = cmp.Or(s.FirstMinorityTimeline, s.MinorityTimeline)
-	} else {
-		s.FirstMinorityTimeline = 0
+// termID returns cluster.Term.ID.
+func (s savedState) termID() string {
+	if s.LockEpoch == 0 && s.MinorityTimeline == 0 {
+		return ""
 	}
+	return fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)
+}
+
+// beginMinorityTimeline notes that node makes the timeline tl for a minority, on top of parent. Call
+// it before setMinority.
+func (s *savedState) beginMinorityTimeline(node string, parent, tl wal.Timeline) {
+	first := cmp.Or(s.FirstTerm, s.termID())
 	s.MinorityTimeline = tl
+	if hasFollowed := !s.wasMinorityPrimary(node) && !slices.Contains(s.Opened, parent); hasFollowed {
+		first = s.termID()
+	}
+	s.FirstTerm = first
 }
 
 // wasMinorityPrimary reports whether node was the primary of the minority whose WAL this is.
@@ -279,6 +287,14 @@ func (s *stateStore) setMinority(m *cluster.Partition) error {
 	return s.save()
 }
 
+// forgetMinorities saves that this node opens as the active node. The caller holds changing.
+func (s *stateStore) forgetMinorities() error {
+	if now := s.get(); now.Minority == nil && now.FirstTerm == "" {
+		return nil
+	}
+	return s.update(func(n *nodeState) { n.Minority, n.MinorityLost, n.FirstTerm = nil, false, "" })
+}
+
 // recordServedEvery is how often a minority's primary saves that it still serves.
 const recordServedEvery = election.MaxMissed / 6
 
@@ -327,13 +343,7 @@ func ReadTerm(stateFile, node string) cluster.Term {
 	}
 	term.Undecided = s.undecidedMinority(node) != nil
 	term.Serving = term.Minority || s.State == cluster.Active || s.State == cluster.Paused
-	const id = "epoch %d, minority timeline %d"
-	if s.LockEpoch > 0 || s.MinorityTimeline > 0 {
-		term.ID = fmt.Sprintf(id, s.LockEpoch, s.MinorityTimeline)
-	}
-	if s.FirstMinorityTimeline > 0 {
-		term.FirstID = fmt.Sprintf(id, s.LockEpoch, s.FirstMinorityTimeline)
-	}
+	term.ID, term.FirstID = s.termID(), s.FirstTerm
 	return term
 }
 

@@ -82,8 +82,8 @@ type Entry struct {
 	Drifted bool         // a stranger has changed the mode, time or owner on disk, but not the data
 	Renamed bool         // the old name of a file that no other manager had under its new name
 	Unknown UnknownNames // of Owner, when this node last set the owner on disk
-	// AfterTerm is the term of this node in which it took this version from a peer, if that term
-	// was ending or was that of a minority. Of minorities in a row, it is the first term.
+	// AfterTerm is the last term of this node when it took this version from a peer, unless it was
+	// the active node then. A minority can continue an earlier term; see cluster.Term.FirstID.
 	AfterTerm string
 
 	decidedAt uint64 // order.received when this node decided to take the entry
