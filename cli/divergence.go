@@ -56,6 +56,8 @@ func divergenceCommand() *urfave.Command {
 type heldExport struct {
 	divergence.Summary
 	HeldBy string `json:"held_by"`
+	// Replaced is the former content of those Files that have replaced one. Only show sets it.
+	Replaced []cluster.File `json:"replaced_files,omitempty"`
 
 	on cluster.Node // empty: this host
 }
@@ -166,7 +168,52 @@ func showDivergence(c *urfave.Context, m *member, args []string) error {
 	if err != nil {
 		return err
 	}
+	versions, err := m.versionsInFoldersOf(c, h.Files)
+	if err != nil {
+		fmt.Fprintf(c.App.ErrWriter, "warning: cannot tell which files were replaced: %v\n", err)
+	}
+	h.Replaced = replacedFiles(h.Summary, versions)
 	return show(c, h, func(w io.Writer) { printDivergence(w, h) })
+}
+
+// versionsInFoldersOf returns the kept versions in all folders that have one of the files.
+func (m *member) versionsInFoldersOf(c *urfave.Context, files []cluster.File) (all []cluster.FileVersion, err error) {
+	for _, folder := range m.host.Config.Files {
+		path := m.host.Layout.FilePath(folder.Path)
+		if !slices.ContainsFunc(files, func(f cluster.File) bool { return path.Contains(f.Path) }) {
+			continue
+		}
+		view, err := m.view(c.Context)
+		if err != nil {
+			return all, err
+		}
+		versions, err := m.fileVersions(c, view, path)
+		if all = append(all, versions...); err != nil {
+			return all, err
+		}
+	}
+	return all, nil
+}
+
+// replacedFiles returns what the files of an export have replaced on other nodes, once for each
+// path. A file can arrive before its row, so the application may have reused its name.
+func replacedFiles(s divergence.Summary, versions []cluster.FileVersion) (list []cluster.File) {
+	const clockSkew = 5 * time.Second
+	written := map[cluster.FilePath]time.Time{}
+	for _, f := range s.Files {
+		if !f.Removed {
+			written[f.Path] = f.Written
+		}
+	}
+	for _, v := range versions {
+		at, found := written[v.Path]
+		wasCurrent := v.Written.Before(at) && v.Written.Before(cmp.Or(s.First, s.Made)) && v.Replaced.After(at.Add(-clockSkew))
+		if found && wasCurrent && v.Node != s.Node && !v.Local && !v.Touched && !v.Mode.IsDir() {
+			list = append(list, v.File)
+			delete(written, v.Path)
+		}
+	}
+	return list
 }
 
 func printDivergence(w io.Writer, h heldExport) {
@@ -212,6 +259,11 @@ func printDivergence(w io.Writer, h heldExport) {
 		fmt.Fprintln(w)
 	}
 	printDivergedFiles(w, node, h.Files)
+	if len(h.Replaced) > 0 {
+		fmt.Fprintf(w, "\nwarning: the files of %s have replaced these, without a conflict. The kept database may still refer to them.\n", node)
+		fmt.Fprintf(w, "To bring one back, run 'understudy files restore PATH' within %d days.\n", cluster.KeepVersionsFor/(24*time.Hour))
+		printFiles(w, h.Replaced)
+	}
 }
 
 func printDivergedFiles(w io.Writer, node string, files []cluster.File) {

@@ -3,6 +3,7 @@ package cli
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
@@ -15,6 +16,30 @@ func TestShowListsRemovedFilesApart(t *testing.T) {
 	written, removed, _ := strings.Cut(text.String(), "beta removed these files")
 	if !strings.Contains(written, "/data/new") || strings.Contains(written, "/data/gone") ||
 		!strings.Contains(removed, "/data/gone") || !strings.Contains(removed, "'understudy files restore PATH' within 7 days") {
+		t.Errorf("divergence show prints:\n%s", &text)
+	}
+}
+
+// The kept database may refer to the former content of a file, and no conflict says so.
+func TestShowListsReplacedFiles(t *testing.T) {
+	cut := time.Now().Add(-time.Hour)
+	before, wrote, healed := cut.Add(-time.Second), cut.Add(time.Minute), cut.Add(time.Hour)
+	s := divergence.Summary{Node: "beta", First: cut}
+	for _, path := range []cluster.FilePath{"/reused", "/new", "/edited-later", "/edited-before", "/lost-conflict"} {
+		s.Files = append(s.Files, cluster.File{Path: path, Written: wrote})
+	}
+	version := func(path cluster.FilePath, node string, written, replaced time.Time) cluster.FileVersion {
+		return cluster.FileVersion{File: cluster.File{Path: path, Written: written}, Node: node, Replaced: replaced}
+	}
+	replaced := replacedFiles(s, []cluster.FileVersion{
+		version("/reused", "alpha", before, healed), version("/reused", "gamma", before, healed),
+		version("/edited-later", "gamma", wrote, healed), version("/edited-before", "gamma", before, cut),
+		version("/lost-conflict", "beta", before, healed), version("/other", "gamma", before, healed),
+	})
+	var text strings.Builder
+	printDivergence(&text, heldExport{Summary: s, Replaced: replaced})
+	_, list, _ := strings.Cut(text.String(), "have replaced these")
+	if len(replaced) != 1 || !strings.Contains(list, "/reused") {
 		t.Errorf("divergence show prints:\n%s", &text)
 	}
 }
