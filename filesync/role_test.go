@@ -195,7 +195,7 @@ func TestASecondMinorityDoesNotKnowTheMajoritysFiles(t *testing.T) {
 	allHave(t, withConflictCopies(t, map[string]string{"41": "majority", "42": "majority"}, a, "upload 41", "upload 42"), a, b)
 }
 
-// An export can take long, and a boot closes a term at once. The database is still that of the term.
+// An export can take long, and a boot closes a term at once. The database stays that of the term.
 func TestAMinorityDoesNotKnowFilesFromAfterItsClosedTerm(t *testing.T) {
 	_, a, b := pair(t)
 	b.stop()

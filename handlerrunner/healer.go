@@ -45,8 +45,8 @@ func (h *healer) start(ctx context.Context, epoch cluster.Epoch) {
 
 // cancelOutdatedClaim ends a claim to a node that is no longer active, or no longer reachable. No
 // answer comes, and the claim would keep this node from holding an election, from asking the
-// successor, or from serving its minority. No answer is needed either: Consul shows a claim that was
-// granted, and a refused one is sent again.
+// successor, or from serving its minority. No answer is needed either: Consul shows a claim that
+// was granted, and a refused one is sent again.
 func (h *healer) cancelOutdatedClaim(o cluster.Observation) {
 	cutOff := o.Verdict.IsCutOff() && o.Fresh != cluster.Yes
 	if h.task.isRunning(cluster.Claim) && (cutOff || !o.View.Leader.Held || o.View.Elected.Epoch != h.claimedIn) {

@@ -61,8 +61,8 @@ func (s savedState) termID() string {
 	return fmt.Sprintf("epoch %d, minority timeline %d", s.LockEpoch, s.MinorityTimeline)
 }
 
-// beginMinorityTimeline notes that node makes the timeline tl for a minority, on top of parent. Call
-// it before setMinority.
+// beginMinorityTimeline notes that node makes the timeline tl for a minority, on top of parent.
+// Call it before setMinority.
 func (s *savedState) beginMinorityTimeline(node string, parent, tl wal.Timeline) {
 	first := cmp.Or(s.FirstTerm, s.termID())
 	s.MinorityTimeline = tl
