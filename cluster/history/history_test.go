@@ -199,6 +199,17 @@ func TestEarlierTroubleIsForgotten(t *testing.T) {
 	}
 }
 
+// A partition is over for a node that follows the active node again. It explains no later change.
+func TestAHealedPartitionIsForgotten(t *testing.T) {
+	c := changeTo(t, changes(t, append(firstTerm(),
+		event(3, "b", 1, cluster.EventVerdict, nil), event(4, "b", 1, cluster.EventMinority, nil), event(5, "b", 1, cluster.EventHeal, nil),
+		event(6, "c", 1, cluster.EventVerdict, nil), event(7, "b", 1, cluster.EventFollowing, wal.Position{}),
+		elected(21, "b", "b", 2), event(22, "b", 2, cluster.EventWritable, cluster.Quorum{}))), 2)
+	if len(c.Seen) != 1 || c.Seen[0].What != "c verdict" {
+		t.Errorf("seen: %+v, want only the verdict of c", c.Seen)
+	}
+}
+
 // A WAL catch-up appears in the record of the next change, but is not a change by itself.
 func TestWALCatchUpIsRecorded(t *testing.T) {
 	lost := time.Date(2026, 1, 1, 12, 0, 5, 0, time.UTC)
