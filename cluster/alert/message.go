@@ -113,10 +113,13 @@ func (m Message) Text(zone *time.Location) string {
 	for _, n := range m.Events {
 		fmt.Fprintf(&b, "%s  %s\n", n.At.In(zone).Format("2006-01-02 15:04:05 MST"), n.Text)
 	}
-	if m.Active == "" {
-		b.WriteString("\nNo node is active now.\n")
-	} else {
+	switch {
+	case m.Active != "":
 		fmt.Fprintf(&b, "\n%s is active now.\nSafety: %s.\n", m.Active, m.Safety)
+	case slices.ContainsFunc(m.Alarms, func(a health.Alarm) bool { return a.Kind == health.CutOff }):
+		fmt.Fprintf(&b, "\n%s finds no active node. Another partition may have one.\n", m.Sender)
+	default:
+		b.WriteString("\nNo node is active now.\n")
 	}
 	for _, a := range m.Alarms {
 		fmt.Fprintf(&b, "\n%s: %s\n  %s\n", strings.ToUpper(string(a.Severity)), a.Text, a.Remedy)

@@ -3,6 +3,7 @@ package alert
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -98,6 +99,15 @@ func TestAMinoritySendsWhetherItServes(t *testing.T) {
 		sent := w.run(outage)
 		w.cut(cluster.AtRiskMode)
 		expectHooks(t, append(sent, w.run(time.Minute)...), want...)
+	}
+}
+
+func TestAMinorityDoesNotClaimThatNoNodeIsActive(t *testing.T) {
+	w := newWorld()
+	w.cut(cluster.Closed)
+	text := w.run(time.Minute)[0].Text(time.UTC)
+	if strings.Contains(text, "No node is active") || !strings.Contains(text, "b finds no active node. Another partition may have one.") {
+		t.Errorf("the mail says:\n%s", text)
 	}
 }
 
