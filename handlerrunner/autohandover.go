@@ -168,6 +168,10 @@ func (a *autoHandOver) describe(ctx context.Context, fault election.Fault) strin
 	if err != nil || !fails {
 		return ""
 	}
+	if strings.HasPrefix(output, cluster.NoResult) { // the TTL can end before check-runner posts the reason
+		units := a.units.problemOutsideMaintenance(slices.Concat(a.AlwaysUnits, a.LeaderUnits))
+		output = cmp.Or(units, a.Services().Checks.Outside(a.view.get().Maintenance()).Problem(), output)
+	}
 	return fmt.Sprintf("the services check of %s failed: %s", a.Node, output)
 }
 

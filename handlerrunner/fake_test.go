@@ -139,6 +139,9 @@ func (h *host) failing(ctx context.Context, node string) (map[string]string, err
 	if c, ok := r.w.hosts[node].services(r.w.hosts[node].handler).Checks.First(cluster.AppFailing); ok {
 		fails[string(cluster.CheckServices)] = c.Failure()
 	}
+	if _, ok := fails[string(cluster.CheckServices)]; ok && r.w.hosts[node].lateResult {
+		fails[string(cluster.CheckServices)] = cluster.NoResult + " from check-runner within the TTL"
+	}
 	return fails, nil
 }
 

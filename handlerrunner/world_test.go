@@ -88,6 +88,7 @@ type host struct {
 	answerTakes time.Duration // in an election
 	filesTake   time.Duration // to reach a standby
 	expired     bool          // its agent considers the checks failed
+	lateResult  bool          // the TTL of the services check ends before check-runner posts a failure
 	partition   string        // if set, it reaches only hosts in the same partition
 	idle        bool          // no client writes here
 	clockOffset time.Duration // how far its clock is ahead; applies to commits only in simulations
