@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -199,7 +200,7 @@ func (f *follower) send(ctx context.Context, o jobs.Order) (jobs.Reply, error) {
 		return f.local.Attempt(ctx, o)
 	}
 	if _, removed := f.view.Load().Removed[f.node.Name]; removed {
-		return jobs.Reply{}, errors.New(f.node.Name + " was removed")
+		return jobs.Reply{}, api.Undelivered(errors.New(f.node.Name + " was removed"))
 	}
 	return f.peers.Attempt(ctx, f.node, o)
 }
