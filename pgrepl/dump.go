@@ -65,8 +65,9 @@ func (s *Setup) login(ctx context.Context) ([]string, error) {
 // closedSQL lists the databases that pg_dumpall would skip without a word.
 const closedSQL = `select string_agg(quote_ident(datname), ', ') from pg_database where not datallowconn and datname <> 'template0'`
 
-// Dump writes all databases and roles as SQL. A role that changes its objects meanwhile can make
-// pg_dump run its code as a superuser; see the known limits in docs/explanation/security.md.
+// Dump writes all databases and roles as SQL. It puts everything into pg_default, because a cluster
+// supports no other tablespace. A role that changes its objects meanwhile can make pg_dump run its
+// code as a superuser; see the known limits in docs/explanation/security.md.
 func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 	login, err := s.login(ctx)
 	if err != nil {
@@ -92,11 +93,11 @@ func (s *Setup) Dump(ctx context.Context, to io.Writer) (l Locale, err error) {
 	}
 	l.HasPinnedMoney = true
 	_, err = s.user.Run(ctx, command.Op{Label: "dump the database",
-		Argv: append([]string{s.cfg.bin("pg_dumpall")}, login...), Env: pinned.EnvWithMoney(), Out: to})
+		Argv: append([]string{s.cfg.bin("pg_dumpall"), "--no-tablespaces"}, login...), Env: pinned.EnvWithMoney(), Out: to})
 	return l, err
 }
 
-// endOfHead follows the roles and the tablespaces in the output of pg_dumpall.
+// endOfHead follows the roles in the output of pg_dumpall.
 const endOfHead = "-- Databases\n"
 
 const roleName = `(?:\w+|(?:"[^"]*")+)`

@@ -279,3 +279,20 @@ func TestRecoveryStopsSkippingTimelinesWhenCanceled(t *testing.T) {
 		t.Errorf("it wrote %d files, and ended with %v", len(written), err)
 	}
 }
+
+// The tablespace's directory is in use on this host, and no cluster starts with a tablespace.
+func TestLoadMovesTablespacesIntoTheDataDirectory(t *testing.T) {
+	t.Parallel()
+	n, dir := newPrimary(t, pgtest.NewCA(t), "node-a", "127.71.6.72"), pgtest.Dir(t)
+	n.Own(t, dir)
+	n.sql(t, "create tablespace fast location '"+dir+"'")
+	n.sql(t, "create database shop tablespace fast")
+	n.sqlIn(t, "shop", "create table t as select 1; alter database shop set default_tablespace = fast")
+	n.sqlIn(t, "postgres", "create table t tablespace fast as select 2")
+	var dump bytes.Buffer
+	locale, err := n.Setup.Dump(ctxOf(t), &dump)
+	must(t, err)
+	scratch := n.load(t, locale, &dump)
+	wantRow(t, scratch, "shop", "1")
+	wantRow(t, scratch, "postgres", "2")
+}
