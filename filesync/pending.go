@@ -14,17 +14,16 @@ import (
 // file would then pass for a local change, and be reverted, although a wait may have relied on this
 // copy alone. So the index stores the new entry as pending before the rename.
 //
-// While the node's term is open, that goes for new names too. Such a file would pass for an upload,
-// and come back if the active node has removed it meanwhile.
+// That goes for new names too. Such a file would pass for an upload if the node's term is open, or
+// if the node is promoted. It would then undo an overwrite or a removal that the node has missed.
 
 // pendingKey names the bucket of the pending entries. The next save removes it.
 var pendingKey = []byte("pending")
 
 // notePending stores the entries of the jobs that need it. The caller holds writing.
-func (s *session) notePending(jobs []*job, phase termPhase) error {
+func (s *session) notePending(jobs []*job) error {
 	jobs = slices.DeleteFunc(slices.Clone(jobs), func(j *job) bool {
-		isHarmless := j.Old.State != replica.Present && phase == termClosed
-		return j.err != nil || j.Action != replica.Follow || isHarmless || j.temp == "" || j.New.IsDir()
+		return j.err != nil || j.Action != replica.Follow || j.temp == "" || j.New.IsDir()
 	})
 	if len(jobs) == 0 {
 		return nil

@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"maps"
 	"os"
 	"path/filepath"
 	"testing"
@@ -96,5 +97,41 @@ func TestACrashOfAFormerActiveNodeBringsNoRemovedFileBack(t *testing.T) {
 	b.sendTo(a)
 	if onA, onB := a.contents(), b.contents(); len(onA) != 1 || len(onB) != 1 {
 		t.Errorf("after the removal, a has %q, and b has %q", onA, onB)
+	}
+}
+
+// b crashes while it takes a new file, and becomes active before it has compared that file. Without
+// a version, the file would pass for a write on b, and undo what c has confirmed since.
+func TestANewFileFromBeforeACrashUndoesNoConfirmedChange(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(a *testNode){
+		"overwrite": func(a *testNode) { a.write("doc", "confirmed") },
+		"removal":   func(a *testNode) { must(a.t, os.Remove(a.path("doc"))) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			st, nodes := newTestNodes(t, "a", "b", "c")
+			a, b, c := nodes[0], nodes[1], nodes[2]
+			st.activate("a", 1)
+			for _, n := range nodes {
+				n.run()
+			}
+			a.write("other", "stays") // an index that was never saved counts as lost
+			a.sendTo(b, c)
+			b.crashWhileTaking(a, "doc", "first", func() { a.write("doc", "first") })
+			a.run()
+			a.sendTo(c)
+			change(a)
+			a.sendTo(c)
+			want := a.contents()
+			a.stop()
+
+			st.activate("b", 2)
+			b.run()
+			b.sendTo(c)
+			eventually(t, "b and c agree", func() bool { return maps.Equal(b.contents(), c.contents()) })
+			if got := b.contents(); !maps.Equal(got, want) {
+				t.Errorf("both nodes have %q, want %q", got, want)
+			}
+		})
 	}
 }

@@ -232,7 +232,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 			j.New.AfterTerm = firstTermID(term)
 		}
 	}
-	if err := p.notePending(jobs, phase); err != nil {
+	if err := p.notePending(jobs); err != nil {
 		return err
 	}
 	for _, j := range jobs {
