@@ -23,7 +23,7 @@ func TestHelperEndsOnceWhenAFolderBecomesReadOnly(t *testing.T) {
 	mountReadOnly(t, b.path(app))
 	a.write("secret", "two", 0o640)
 	a.lead(1)
-	serveOneRound := func(patience time.Duration) error {
+	serveOneRound := func(timeout time.Duration) error {
 		l, err := net.Listen("unix", b.path("/socket"))
 		must(t, err)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -32,7 +32,7 @@ func TestHelperEndsOnceWhenAFolderBecomesReadOnly(t *testing.T) {
 		go func() { ended <- Serve(ctx, l, b.store) }()
 		b.Store = Client(b.path("/socket"))
 		b.follow(a)
-		defer time.AfterFunc(patience, cancel).Stop()
+		defer time.AfterFunc(timeout, cancel).Stop()
 		return <-ended
 	}
 
