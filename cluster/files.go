@@ -32,8 +32,8 @@ type FilesReport struct {
 	// Roots has the directory in which file-sync works, for the ID of each folder that is ready.
 	Roots map[string]FileID `json:"roots,omitempty"`
 
-	// Unlinked says that a program has a file open for writing that file-sync has replaced or
-	// removed. Unlike Problem it affects no election, because the folders are complete.
+	// Unlinked says that a file that file-sync has replaced or removed is still open for writing, or
+	// mounted. Unlike Problem it affects no election, because the folders are complete.
 	Unlinked string `json:"unlinked,omitempty"`
 	// OldCopy says that a folder is an old copy that has not caught up with another manager yet, and
 	// what to do. It affects no election, so Complete may be Yes meanwhile.

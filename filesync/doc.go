@@ -39,6 +39,7 @@
 //	remnants.go  a directory that holds only ignored names
 //	nested.go    an operator lists a parent in place of a folder
 //	silent.go    warns of writes without an event; unlinked.go of writes to a replaced file
+//	mounted.go   warns of a container's mount of a replaced file
 //	damage.go    warns of a block that has changed on the disk by itself
 //
 // All managers are connected to each other all the time. A change of the active node therefore

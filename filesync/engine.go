@@ -50,6 +50,7 @@ func Open(o Options) (*Engine, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{opts: o, stateDir: stateDir(o.StateDir), cancel: cancel, owners: newOwners(o.Ownership)}
 	e.boot = currentBoot(o)
+	e.unlinked.mounted.open()
 	e.role = openRole(e.stateDir, o.Logger)
 	e.opts.Term = rememberingLastTerm(o.Term, func(epoch cluster.Epoch) bool {
 		return e.role.get().epoch > epoch || e.network.knowsEpochAfter(epoch)
@@ -82,7 +83,7 @@ func Open(o Options) (*Engine, error) {
 func (e *Engine) Close() {
 	e.cancel()
 	e.running.Wait()
-	e.unlinked.release(func(unlinkedFile) bool { return true })
+	e.unlinked.close()
 }
 
 // SetView applies the members and the active node of a view. The zero view means that Consul

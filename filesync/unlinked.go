@@ -18,8 +18,9 @@ const maxUnlinked = 256
 // for writing. That program's writes succeed, and reach no file in the folder. It is safe for
 // concurrent use.
 type unlinked struct {
-	mu    sync.Mutex
-	files []unlinkedFile // the oldest first
+	mu      sync.Mutex
+	files   []unlinkedFile // the oldest first
+	mounted mounted        // takes over each file that has no writer
 }
 
 type unlinkedFile struct {
@@ -36,47 +37,57 @@ func (f *folder) unlink(root *tree.Dir, name string, do func() error) error {
 	}
 	before, statErr := file.Stat()
 	err = do()
-	if statErr != nil || !tree.HasLostWriter(file) || !f.engine.unlinked.add(unlinkedFile{file, f.fullName(name), before}) {
+	if statErr != nil {
 		file.Close()
+	} else {
+		f.engine.unlinked.add(unlinkedFile{file, f.fullName(name), before})
 	}
 	return err
 }
 
-func (u *unlinked) add(f unlinkedFile) (added bool) {
+// add takes over the descriptor.
+func (u *unlinked) add(f unlinkedFile) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if added = len(u.files) < maxUnlinked; added {
+	switch {
+	case !tree.HasLostWriter(f.File):
+		u.mounted.closeAndWatch(f.File, f.name)
+	case len(u.files) < maxUnlinked:
 		u.files = append(u.files, f)
+	default:
+		f.Close()
 	}
-	return added
 }
 
-// release closes the files that match.
-func (u *unlinked) release(match func(unlinkedFile) bool) {
+func (u *unlinked) close() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.files = slices.DeleteFunc(u.files, func(f unlinkedFile) bool {
-		if !match(f) {
-			return false
-		}
+	for _, f := range u.files {
 		f.Close()
-		return true
-	})
+	}
+	u.files = nil
+	u.mounted.close()
 }
 
 // problem releases the files that have no writer any more, and describes the others. With
 // onlyWritten, it leaves out those that have lost no write yet, such as lock files.
 func (u *unlinked) problem(onlyWritten bool) error {
-	u.release(func(f unlinkedFile) bool { return !tree.HasLostWriter(f.File) })
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	u.files = slices.DeleteFunc(u.files, func(f unlinkedFile) bool {
+		if tree.HasLostWriter(f.File) {
+			return false
+		}
+		u.mounted.closeAndWatch(f.File, f.name)
+		return true
+	})
 	for _, f := range u.files {
 		if !onlyWritten || f.wasWritten() {
 			return fmt.Errorf("a program still has %q open, which file-sync has replaced or removed, so its writes are lost. "+
 				"Save them, and restart the program. See \"Files that a program keeps open\" in docs/guides/files.md", f.name)
 		}
 	}
-	return nil
+	return u.mounted.problem(onlyWritten)
 }
 
 func (f unlinkedFile) wasWritten() bool {

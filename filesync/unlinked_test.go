@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -84,6 +85,7 @@ func TestReadersAndFilesWithAnotherNameAreNotReported(t *testing.T) {
 	a.write("read", "2")
 	a.write("linked", "2")
 	a.sendTo(b)
+	time.Sleep(mountedAfter)
 	if r := b.report(); r.Unlinked != "" {
 		t.Error(r.Unlinked)
 	}
@@ -124,6 +126,51 @@ func TestAMergeLeavesAFileThatIsOpenForWriting(t *testing.T) {
 				want[filepath.Base(string(conflicts[0].Path))] = late
 			}
 			allHave(t, want, a, b)
+		})
+	}
+}
+
+// A container that runs on all nodes mounts one file, and opens it for each write.
+func TestAMountOfAReplacedFileIsReported(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	for name, flag := range map[string]int{"closed": -1, "open for reading": os.O_RDONLY, "open for writing": os.O_WRONLY} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.write("state.json", "1")
+			a.sendTo(b)
+			mounted := filepath.Join(t.TempDir(), "state.json")
+			must(t, os.WriteFile(mounted, nil, 0o644))
+			must(t, syscall.Mount(b.path("state.json"), mounted, "", syscall.MS_BIND, ""))
+			t.Cleanup(func() { _ = syscall.Unmount(mounted, syscall.MNT_DETACH) })
+			var open *os.File
+			if flag >= 0 {
+				var err error
+				open, err = os.OpenFile(mounted, flag, 0)
+				must(t, err)
+			}
+			a.write("state.json", "2")
+			a.sendTo(b)
+			open.Close()
+			isReported := func() bool { return strings.Contains(b.report().Unlinked, `mount of "/data/state.json"`) }
+			if flag != os.O_RDONLY { // a reader hides the mount until the first write
+				eventually(t, "b reports the mount before a write is lost", isReported)
+			}
+
+			st.activate("b", 2)
+			inSync(t, 2, a, b)
+			upload := cluster.FilesWait{Count: 1, Strict: true}
+			must(t, b.engine.Wait(t.Context(), upload))
+			must(t, os.WriteFile(mounted, []byte("lost"), 0o644))
+			if err := b.engine.Wait(t.Context(), upload); err == nil || !isReported() {
+				t.Errorf("the wait after a lost write returns %v, and b reports %q", err, b.report().Unlinked)
+			}
+
+			must(t, syscall.Unmount(mounted, syscall.MNT_DETACH))
+			must(t, os.Remove(mounted)) // ends the copies in namespaces that other tests have made since
+			eventually(t, "the report ends", func() bool { return b.report().Unlinked == "" })
+			must(t, b.engine.Wait(t.Context(), upload))
 		})
 	}
 }

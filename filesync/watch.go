@@ -120,17 +120,22 @@ func (w *watcher) drain() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	changed := map[string]scanFlags{}
+	readEvents(w.fd, w.buffer[:], func(wd int, mask, cookie uint32, base string) { w.handle(changed, wd, mask, cookie, base) })
+	w.changed(changed)
+}
+
+// readEvents calls handle for each event that an inotify instance has queued.
+func readEvents(fd int, buffer []byte, handle func(wd int, mask, cookie uint32, base string)) {
 	const maxEvent = unix.SizeofInotifyEvent + unix.NAME_MAX + 1
-	for n := len(w.buffer); n > len(w.buffer)-maxEvent; { // a read with room left has got everything
-		n, _ = unix.Read(w.fd, w.buffer[:])
-		for rest := w.buffer[:max(n, 0)]; len(rest) > 0; {
+	for n := len(buffer); n > len(buffer)-maxEvent; { // a read with room left has got everything
+		n, _ = unix.Read(fd, buffer)
+		for rest := buffer[:max(n, 0)]; len(rest) > 0; {
 			field := func(i int) uint32 { return binary.NativeEndian.Uint32(rest[4*i:]) } // see inotify(7)
 			end := unix.SizeofInotifyEvent + field(3)
-			w.handle(changed, int(field(0)), field(1), field(2), string(bytes.TrimRight(rest[unix.SizeofInotifyEvent:end], "\x00")))
+			handle(int(field(0)), field(1), field(2), string(bytes.TrimRight(rest[unix.SizeofInotifyEvent:end], "\x00")))
 			rest = rest[end:]
 		}
 	}
-	w.changed(changed)
 }
 
 func (w *watcher) handle(changed map[string]scanFlags, wd int, mask, cookie uint32, base string) {

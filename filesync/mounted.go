@@ -1,0 +1,77 @@
+package filesync
+
+import (
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// mountedAfter is longer than a system call that is under way keeps a file.
+const mountedAfter = 2 * time.Second
+
+// mounted finds the replaced or removed files that a container has a mount of. The sandbox hides
+// other processes and their mounts. But the kernel ends the watch of a file when it frees the file,
+// so one whose watch remains is still in use.
+type mounted struct {
+	inotify int // negative: nothing is found
+	files   map[int]*keptFile
+	buffer  [4 << 10]byte
+}
+
+// keptFile has no name and had no writer, and the kernel has not freed it yet.
+type keptFile struct {
+	name    cluster.FilePath
+	since   time.Time
+	wasOpen bool // a reader may keep it instead of a mount
+	written bool // only a mount lets a program open it again
+}
+
+func (m *mounted) open() {
+	m.inotify, _ = unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC) // the folders' watchers report the limit
+	m.files = map[int]*keptFile{}
+}
+
+func (m *mounted) close() {
+	unix.Close(m.inotify)
+	m.inotify = -1
+}
+
+// closeAndWatch closes a file that has no writer, and watches it if it has no name either.
+func (m *mounted) closeAndWatch(file *os.File, name cluster.FilePath) {
+	if tree.IsUnlinked(file) {
+		if wd, err := unix.InotifyAddWatch(m.inotify, fmt.Sprintf("/proc/self/fd/%d", file.Fd()), unix.IN_MODIFY); err == nil {
+			m.files[wd] = &keptFile{name: name, since: time.Now(), wasOpen: !tree.IsOnlyOpenHere(file)}
+		}
+	}
+	file.Close()
+	m.drain()
+}
+
+func (m *mounted) drain() {
+	readEvents(m.inotify, m.buffer[:], func(wd int, mask, _ uint32, _ string) {
+		if mask&unix.IN_MODIFY == 0 {
+			delete(m.files, wd)
+		} else if f := m.files[wd]; f != nil {
+			f.written = true
+		}
+	})
+}
+
+// problem describes the oldest mount. With onlyWritten, it leaves out those that have lost no write.
+func (m *mounted) problem(onlyWritten bool) error {
+	m.drain()
+	for _, wd := range slices.Sorted(maps.Keys(m.files)) {
+		if f := m.files[wd]; f.written || !onlyWritten && !f.wasOpen && time.Since(f.since) > mountedAfter {
+			return fmt.Errorf("a container or a unit has a mount of %q, which file-sync has replaced or removed, so its writes are lost. "+
+				"Mount the directory instead. See \"Files that a container mounts\" in docs/guides/files.md", f.name)
+		}
+	}
+	return nil
+}
