@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"net/netip"
 	"path/filepath"
 	"slices"
@@ -44,6 +45,8 @@ func TestConsulIsPatched(t *testing.T) {
 	t.Run("no crash from relabeled gossip", testRelabeledGossip)
 	t.Run("one large gossip message at a time", testLargeGossip)
 	t.Run("anonymous writes", s.testAnonymousWrites)
+	t.Run("no request to a URL of the caller's choice", s.testLoginMethod)
+	t.Run("no filter reveals a hidden check", s.testFilter)
 	t.Run("limits of transactions", s.testTransactionLimits)
 	t.Run("attacks on the lease", s.testLeaseAttacks) // last: it crashes a Consul without the edits
 }
@@ -72,6 +75,32 @@ func (s *tlsServer) testAnonymousWrites(t *testing.T) {
 			t.Errorf("got %v, want it refused", err)
 		}
 	})
+}
+
+// testLoginMethod has the rights of a witness. A Consul without the edit fetches the method's keys
+// from the leader's host, and quotes the page in its error.
+func (s *tlsServer) testLoginMethod(t *testing.T) {
+	application := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		t.Error("Consul has fetched the URL")
+		fmt.Fprint(w, "a page only for this host")
+	}))
+	defer application.Close()
+	method := &api.ACLAuthMethod{Name: "m", Type: "jwt", Config: map[string]any{"JWKSURL": application.URL}}
+	if _, _, err := s.raw.ACL().AuthMethodCreate(method, nil); !strings.Contains(fmt.Sprint(err), "Type should be one of: []") {
+		t.Errorf("got %v, want a Consul without any type of login", err)
+	}
+}
+
+// testFilter guesses the name of a check with a token that may not read it, as a removed node can.
+// A Consul without the edit applies the filter first, and then says whether its ACLs hid a result.
+func (s *tlsServer) testFilter(t *testing.T) {
+	s.newLease(t) // registers the check
+	guess := &api.QueryOptions{Token: s.runner[registry.HolderFileSync], Filter: `CheckID matches "^ans"`}
+	if _, meta, err := s.raw.Health().State(api.HealthAny, guess); err == nil {
+		t.Errorf("Consul has applied the filter; it reveals a match: %t", meta.ResultsFilteredByACLs)
+	} else if !strings.Contains(err.Error(), "filters are not supported") {
+		t.Error(err)
+	}
 }
 
 // testTransactionLimits tries to get harmful entries into Raft's log. Such an entry lasts, because
