@@ -341,6 +341,23 @@ func TestAStatusLineIsNotPrinted(t *testing.T) {
 	}
 }
 
+// "certs show" prints a node's error below its table of certificates.
+func TestARunnerCannotAddLinesToAnError(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusConflict)
+		_ = json.NewEncoder(w).Encode(api.Error{Message: "first\nsecond"})
+	}))
+	defer server.Close()
+	client := api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
+	port := server.Listener.Addr().(*net.TCPAddr).Port
+	for kind, want := range map[cluster.Kind]string{cluster.Manager: "first\nsecond", cluster.Runner: "first; second"} {
+		err := client.Ping(t.Context(), cluster.Node{Name: "n", Kind: kind, Address: "127.0.0.1", Ports: cluster.Ports{API: port}})
+		if err == nil || !strings.HasSuffix(err.Error(), want) {
+			t.Errorf("a %s: got %q, want %q", kind, err, want)
+		}
+	}
+}
+
 // After the status 101, the body is the bare connection, and no context ends a read of it.
 func TestAnAnswerCannotOutlastItsDeadline(t *testing.T) {
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -315,6 +315,10 @@ func (c *Client) send(req *http.Request, who string) (io.ReadCloser, error) {
 	for i, line := range lines {
 		lines[i] = cluster.OneLine(line)
 	}
-	e.Message = strings.Join(lines, "\n")
+	separator := "\n"
+	if kind := expected(req.Context()).Kind; kind == cluster.Runner || kind == cluster.Witness {
+		separator = "; " // a line of its own could pass for ours
+	}
+	e.Message = strings.Join(lines, separator)
 	return nil, fmt.Errorf("%s: %w", who, e)
 }
