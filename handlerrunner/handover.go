@@ -204,7 +204,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	h.waitForLastFiles(ctx, r, successors)
 	// If the election below fails, an ordinary one follows after lockTimeout.
 	h.lease.release(ctx)
-	h.Hold(time.Time{}) // now, so that the address is free when the successor asks for it
+	h.SetDeadman(time.Time{}) // now, so that the address is free when the successor asks for it
 	if err := h.electSuccessor(ctx, r, began); err != nil {
 		if h.view.get().Paused() { // then the driver does not start it; the pause may be new
 			err = errors.Join(err, h.db.start(ctx))

@@ -158,7 +158,7 @@ func (l *leaderLock) armDeadman(until time.Time) {
 	} else if !until.IsZero() {
 		until = until.Add(-deadmanLead(l.ttl()))
 	}
-	l.Hold(until)
+	l.SetDeadman(until)
 }
 
 // lost makes the dead man's switch fire now. A successor is about to open, and the driver may be

@@ -401,7 +401,7 @@ func TestDeadmanFiresBeforeTheSessionEnds(t *testing.T) {
 	const grace, toKill = 150 * time.Millisecond, 50 * time.Millisecond // of consul-watcher
 	for _, factor := range []string{"0.3", "0.5", "0.75", "1", "3"} {
 		var deadline time.Time
-		h := newHandler(t, Options{Node: "a", Hold: func(until time.Time) { deadline = until }})
+		h := newHandler(t, Options{Node: "a", SetDeadman: func(until time.Time) { deadline = until }})
 		h.view.latest.Nodes = map[string]cluster.Node{"a": {Options: cluster.Options{"check_ttl_multiplier": factor}}}
 		renewed, ttl := time.Now(), h.lock.ttl()
 		h.lock.armDeadman(renewed.Add(lifetime(ttl)))

@@ -34,7 +34,7 @@ func TestResumeDoesNotWaitForSilentConsul(t *testing.T) {
 		t.Fatal(err)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Journal: noJournal{}, Hold: func(time.Time) {}, Log: slog.New(slog.DiscardHandler)})
+		h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Journal: noJournal{}, SetDeadman: func(time.Time) {}, Log: slog.New(slog.DiscardHandler)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -128,7 +128,7 @@ func TestSwitchStaysIfTheDriverEndsBeforeItsFirstRound(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Store: silentStore{}, Journal: noJournal{},
-		Hold: func(until time.Time) { t.Errorf("the switch is set to %v", until) }, Log: slog.New(slog.DiscardHandler)})
+		SetDeadman: func(until time.Time) { t.Errorf("the switch is set to %v", until) }, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +141,7 @@ func TestSwitchStaysIfTheDriverEndsBeforeItsFirstRound(t *testing.T) {
 func TestSwitchFiresIfTheDriverEndsInItsFence(t *testing.T) {
 	var deadline time.Time
 	h, err := New(Options{Node: "a", Kind: cluster.Runner, State: filepath.Join(t.TempDir(), "state.json"),
-		Hold: func(until time.Time) { deadline = until }, Log: slog.New(slog.DiscardHandler)})
+		SetDeadman: func(until time.Time) { deadline = until }, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -51,7 +51,7 @@ func (s *simulation) bootLocked(h *host) {
 		Units: simUnits{h.units, p}, Peers: simPeers{p}, MinorityPeers: simPeers{p}, Journal: simJournal{p},
 		Storage: p.storage, Services: func() cluster.ServicesReport { return cluster.ServicesReport{} },
 		Verdict: p.verdict, Files: p.files, WaitFiles: filesArrive,
-		Hold: func(time.Time) {},
+		SetDeadman: func(time.Time) {},
 		Failing: func(ctx context.Context, node string) (map[string]string, error) {
 			failing := map[string]string{}
 			return failing, p.local(ctx, "Failing", time.Millisecond, 20*time.Millisecond, func() error {

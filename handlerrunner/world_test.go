@@ -265,8 +265,8 @@ func (w *world) add(name string, kind cluster.Kind) *host {
 	return h
 }
 
-// hold stands for the dead man's switch and for consul-watcher, which kills PostgreSQL.
-func (h *host) hold(until time.Time) {
+// setDeadman stands for the dead man's switch and for consul-watcher, which kills PostgreSQL.
+func (h *host) setDeadman(until time.Time) {
 	const grace = 150 * time.Millisecond // of consul-watcher
 	if h.killedInFence.Load() {
 		return
@@ -305,11 +305,11 @@ func (h *host) start() {
 		Verdict:   func() cluster.VerdictReport { h.stallDriver(handler); return h.report() },
 		WaitFiles: h.waitFiles,
 		Files:     h.files, HasFolders: true,
-		Failing:  h.failing,
-		Address:  func() cluster.AddressReport { return h.address },
-		Storage:  func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
-		Services: func() cluster.ServicesReport { return h.services(handler) },
-		Hold:     h.hold,
+		Failing:    h.failing,
+		Address:    func() cluster.AddressReport { return h.address },
+		Storage:    func() cluster.StorageReport { return cluster.StorageReport{Problem: h.pg.disk} },
+		Services:   func() cluster.ServicesReport { return h.services(handler) },
+		SetDeadman: h.setDeadman,
 		Leave: func(context.Context) error {
 			h.w.mu.Lock()
 			defer h.w.mu.Unlock()

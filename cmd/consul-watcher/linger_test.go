@@ -46,10 +46,10 @@ func (h *scriptedHost) State(_ context.Context, unit string) (services.State, er
 func (h *scriptedHost) move(m moment) {
 	var err error
 	if m.released {
-		err = h.s.Release()
+		err = h.s.Disarm()
 	} else if m.renews {
 		h.deadline = h.deadline.Add(time.Hour) // the switch counts in real time
-		err = h.s.Hold(h.deadline)
+		err = h.s.Arm(h.deadline)
 	}
 	if err != nil {
 		h.t.Fatal(err)

@@ -101,7 +101,7 @@ func (a *adapters) options() handlerrunner.Options {
 		Config:       a.config.Status,
 		Rules:        a.rulesReport,
 		WaitFiles:    a.waitFiles,
-		Hold:         a.hold,
+		SetDeadman:   a.setDeadman,
 		Address:      a.address.report,
 		Failing:      a.failing,
 		Leave:        func(ctx context.Context) error { return membership.Leave(ctx, &leaving, a.reg) },
@@ -139,16 +139,16 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	}
 }
 
-// hold arms the dead man's switch, or disarms it for the zero time. The claim to the address
+// setDeadman arms the dead man's switch, or disarms it for the zero time. The claim to the address
 // changes at the same moments.
-func (a *adapters) hold(until time.Time) {
+func (a *adapters) setDeadman(until time.Time) {
 	a.address.wake()
 	s := deadman.Switch(a.host.Layout.Lease())
 	var err error
 	if until.IsZero() {
-		err = s.Release()
-	} else if err = s.Hold(until); err != nil {
-		err = errors.Join(err, s.Release()) // the former deadline would kill a healthy primary
+		err = s.Disarm()
+	} else if err = s.Arm(until); err != nil {
+		err = errors.Join(err, s.Disarm()) // the former deadline would kill a healthy primary
 	}
 	if err != nil {
 		a.host.Log.Error("dead man's switch not set; PostgreSQL would keep running if this process froze", "error", err)

@@ -34,7 +34,7 @@ const size = 8
 // Spare is the path of the file while the switch is not armed.
 func (s Switch) Spare() string { return string(s) + ".spare" }
 
-// Reserve creates the file, without arming the switch. Hold then works on a full tmpfs.
+// Reserve creates the file, without arming the switch. Arm then works on a full tmpfs.
 func (s Switch) Reserve() error {
 	for _, path := range []string{string(s), s.Spare()} {
 		if file, err := os.Stat(path); err == nil && file.Size() == size {
@@ -47,8 +47,8 @@ func (s Switch) Reserve() error {
 	return nil
 }
 
-// Hold sets the deadline. It is cheap enough to call often.
-func (s Switch) Hold(until time.Time) error {
+// Arm sets or moves the deadline. It is cheap enough to call often.
+func (s Switch) Arm(until time.Time) error {
 	deadline, err := ToBootTime(until)
 	if err != nil {
 		return err
@@ -74,8 +74,8 @@ func overwrite(path string, flag int, deadline time.Duration) error {
 	return errors.Join(err, f.Close())
 }
 
-// Release disarms the switch, and keeps the file for the next Hold. It is idempotent.
-func (s Switch) Release() error {
+// Disarm ends the deadline, and keeps the file for the next Arm. It is idempotent.
+func (s Switch) Disarm() error {
 	if err := os.Rename(string(s), s.Spare()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("release the switch: %w", err)
 	}
@@ -83,13 +83,13 @@ func (s Switch) Release() error {
 }
 
 // Watch calls act when the deadline has passed by more than grace. It retries until act succeeds,
-// and then releases the switch. It returns when ctx ends.
+// and then disarms the switch. It returns when ctx ends.
 func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context.Context) error) {
 	for pause := time.Duration(0); wait.Sleep(ctx, pause) == nil; {
 		pause = pollInterval
 		now, clockErr := sinceBoot() // first, or a stall here would make a renewed deadline look over
-		until, held, err := s.Deadline()
-		if err != nil || clockErr != nil || !held {
+		until, armed, err := s.Deadline()
+		if err != nil || clockErr != nil || !armed {
 			continue
 		}
 		if left := until + grace - now; left > 0 {
@@ -98,13 +98,13 @@ func (s Switch) Watch(ctx context.Context, grace time.Duration, act func(context
 		}
 		pause = retryInterval
 		if act(ctx) == nil {
-			_ = s.Release() // if this fails, act runs again
+			_ = s.Disarm() // if this fails, act runs again
 		}
 	}
 }
 
 // Deadline returns the deadline as the time since boot, and whether the switch is armed.
-func (s Switch) Deadline() (until time.Duration, held bool, err error) {
+func (s Switch) Deadline() (until time.Duration, armed bool, err error) {
 	// A read during a write may mix two deadlines, so two reads must agree.
 	text, err := os.ReadFile(string(s))
 	for before := []byte(nil); err == nil && !bytes.Equal(text, before); {

@@ -40,10 +40,10 @@ func TestActsWhenNotHeldAgain(t *testing.T) {
 	s := newSwitch(t)
 	began := time.Now()
 	until := began.Add(200 * time.Millisecond)
-	if err := s.Hold(until); err != nil {
+	if err := s.Arm(until); err != nil {
 		t.Fatal(err)
 	}
-	until = until.Add(-time.Since(began)) // a delay in Hold makes the deadline earlier; see ToBootTime
+	until = until.Add(-time.Since(began)) // a delay in Arm makes the deadline earlier; see ToBootTime
 	const grace = 100 * time.Millisecond
 	calls := watched(t, s, grace, 2)
 	for range 3 { // two fail
@@ -58,18 +58,18 @@ func TestDoesNotActWhileHeldOrReleased(t *testing.T) {
 	s := newSwitch(t)
 	calls := watched(t, s, 0, 0)
 	for range 20 {
-		if err := s.Hold(time.Now().Add(10 * time.Second)); err != nil {
+		if err := s.Arm(time.Now().Add(10 * time.Second)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	quiet(t, calls)
 	for range 2 {
-		if err := s.Release(); err != nil {
+		if err := s.Disarm(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	quiet(t, calls)
-	if err := s.Hold(time.Now()); err != nil {
+	if err := s.Arm(time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	<-calls
@@ -102,15 +102,15 @@ func TestWorksOnAFullFileSystem(t *testing.T) {
 		}
 		var last time.Duration
 		for _, d := range []time.Duration{time.Minute, time.Hour} {
-			must(t, s.Hold(time.Now().Add(d)))
+			must(t, s.Arm(time.Now().Add(d)))
 			must(t, s.Reserve()) // as after a restart
-			until, held, err := s.Deadline()
-			if err != nil || !held || until < last+time.Minute/2 {
-				t.Fatalf("deadline %s after %s, held %t: %v", until, last, held, err)
+			until, armed, err := s.Deadline()
+			if err != nil || !armed || until < last+time.Minute/2 {
+				t.Fatalf("deadline %s after %s, armed %t: %v", until, last, armed, err)
 			}
 			last = until
 		}
-		must(t, s.Release())
+		must(t, s.Disarm())
 		must(t, s.Reserve())
 		// A watcher of the former version takes any file for an armed switch.
 		if _, err := os.Stat(string(s)); !errors.Is(err, os.ErrNotExist) {
