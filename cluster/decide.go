@@ -137,7 +137,7 @@ func steadyState(o Observation) ([]Action, string) {
 	}
 	mayElect := !o.Paused || o.View.Elected.Node == o.Self
 	if o.State == Standby && o.electionDue() && o.runsAsStandby() && mayElect {
-		return append(do, HoldElection), "nobody holds the lock"
+		return append(do, RunElection), "nobody holds the lock"
 	}
 	return do, "nothing to change"
 }

@@ -34,7 +34,7 @@ const (
 	Recover          Action = "stop PostgreSQL and run crash recovery"
 	Fence            Action = "stop PostgreSQL and verify that it stopped"
 	Follow           Action = "follow the elected node"
-	HoldElection     Action = "run an election"
+	RunElection      Action = "run an election"
 	Promote          Action = "take the lock and promote"
 	Maintain         Action = "keep the sync set, the slots and the lease"
 	Retake           Action = "take the lock again for the same epoch"

@@ -175,11 +175,11 @@ func TestDecisionsAreSafe(t *testing.T) {
 			"a primary that must not write is stopped": o.Primary == Yes && d.To != Active && d.To != Promoting && d.To != ActiveMinority && !does(Fence) && (d.To != Paused || !o.leftToOperator()),
 			"while paused PostgreSQL is left alone unless another node is elected": o.leftToOperator() && (o.State == Active || o.State == Paused) &&
 				(does(Fence) || does(StartPostgres) || does(Rejoin)),
-			"while paused only the elected node runs an election":   o.Paused && does(HoldElection) && elected.Node != o.Self,
+			"while paused only the elected node runs an election":   o.Paused && does(RunElection) && elected.Node != o.Self,
 			"the lock is retaken for an epoch in which it was held": does(Retake) && (o.LeaseEpoch != elected.Epoch || elected.Node != o.Self || o.Primary != Yes || !o.LockFree()),
 			"leader units run only with a lease":                    does(StartLeaderUnits) && o.Lease != Yes && d.To != ActiveMinority,
 			"nothing is rewound without an active node":             d.To == Rejoining && o.State != Rejoining && !o.hasActivePeer(),
-			"no election while the lock is held or unread":          does(HoldElection) && !o.LockFree(),
+			"no election while the lock is held or unread":          does(RunElection) && !o.LockFree(),
 			"a running primary is never rewound":                    does(Rejoin) && o.Primary == Yes && o.State != Rejoining,
 			"leaving active fences before anything else":            o.State == Active && d.To == Fenced && d.Do[0] != Fence,
 			"a foreign database is left alone":                      o.Foreign == Yes && (does(Rejoin) || does(StartPostgres) || does(Promote)),

@@ -54,7 +54,7 @@ type elector struct {
 
 // start runs an election as the task. vacant is the epoch that has no active node.
 func (e *elector) start(ctx context.Context, vacant cluster.Epoch) {
-	e.task.startIfDue(ctx, cluster.HoldElection, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
+	e.task.startIfDue(ctx, cluster.RunElection, func(ctx context.Context) error { return e.elect(ctx, vacant) }, func(err error) {
 		e.mu.Lock()
 		e.undecided, e.vacant = err, vacant
 		e.mu.Unlock()
@@ -88,7 +88,7 @@ func (e *elector) elect(ctx context.Context, vacant cluster.Epoch) error {
 		return fmt.Errorf("election: %s is still active, although it has lost the lock; "+
 			"if that lasts, repair its Consul agent, or shut that host down", view.Elected.Node)
 	}
-	return e.hold(ctx, election.Ballot{
+	return e.runElection(ctx, election.Ballot{
 		View: view, Epoch: e.nextEpoch(view), Avoid: election.StalledWinners(view),
 		Urgent: time.Since(e.view.status().ChangedAt) > urgentAfter,
 	}, began)
@@ -164,7 +164,7 @@ func (e *elector) force(ctx context.Context) error {
 		return fmt.Errorf("force: %s holds the leader lock", view.Leader.Node)
 	}
 	epoch := max(e.nextEpoch(view), e.nextEpoch(e.view.get())) // Consul may have been restored
-	return e.hold(ctx, election.Ballot{View: view, Epoch: epoch, Target: e.Node, Forced: true}, began)
+	return e.runElection(ctx, election.Ballot{View: view, Epoch: epoch, Target: e.Node, Forced: true}, began)
 }
 
 // nextEpoch returns an epoch above the current one, and not below this node's promise.
@@ -172,8 +172,8 @@ func (e *elector) nextEpoch(view cluster.View) cluster.Epoch {
 	return max(view.Elected.Epoch+1, e.state.get().Promise)
 }
 
-// hold holds one election and writes its result. b may have some answers already.
-func (e *elector) hold(ctx context.Context, b election.Ballot, began time.Time) error {
+// runElection runs one election and writes its result. b may have some answers already.
+func (e *elector) runElection(ctx context.Context, b election.Ballot, began time.Time) error {
 	answers, silent := e.collect(b)
 	b.Answers = append(b.Answers, answers...)
 	b = b.AvoidingTimedOutWinner()

@@ -331,7 +331,7 @@ func (h *Handler) act(ctx context.Context, a cluster.Action, o cluster.Observati
 	short, cancel := context.WithTimeout(ctx, actionTimeout)
 	defer cancel()
 	switch a {
-	case cluster.HoldElection:
+	case cluster.RunElection:
 		h.elector.start(ctx, o.View.Elected.Epoch)
 	case cluster.Promote:
 		h.promoter.start(ctx)

@@ -360,7 +360,7 @@ func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Tim
 	if r.claim != nil {
 		own.LastWrite = &election.LastWrite{Clock: time.Now()} // recheckClaim has found no write that counts
 	}
-	return h.elector.hold(ctx, election.Ballot{
+	return h.elector.runElection(ctx, election.Ballot{
 		View: view, Epoch: own.Epoch, Answers: []election.Answer{own}, Exclude: []string{h.Node},
 		Target: r.target, Claimed: r.claim != nil,
 	}, began)
