@@ -165,7 +165,7 @@ func checkTable() string {
 func alarmTable() string {
 	rows := [][]string{{"Kind", "Raised when this is no longer true", "After"}}
 	for _, r := range health.Kinds() {
-		rows = append(rows, []string{"`" + string(r.Kind) + "`", r.Good, seconds(r.Hold)})
+		rows = append(rows, []string{"`" + string(r.Kind) + "`", r.Good, seconds(r.RaiseAfter)})
 	}
 	return table(rows)
 }

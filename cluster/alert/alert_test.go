@@ -132,7 +132,7 @@ func TestShortTroubleRaisesNoAlarm(t *testing.T) {
 	}
 }
 
-// A node's other problems are unknown while it does not answer, which restarts their holds.
+// A node's other problems are unknown while it does not answer, so their time starts again.
 func TestANodeThatMissesPollsHidesNoProblem(t *testing.T) {
 	w := newWorld()
 	w.own = func(r *cluster.Report) { r.Files.Problem = "no space left" }

@@ -14,9 +14,9 @@ import (
 const (
 	// clearAfter is how long a problem must be gone before its alarm is cleared.
 	clearAfter = 5 * time.Second
-	// extraHold is added to the hold of a problem that has breaks shorter than clearAfter. One
+	// extraWait is added to RaiseAfter for a problem that has breaks shorter than clearAfter. One
 	// missed poll of a node or of Consul is such a break.
-	extraHold = time.Minute
+	extraWait = time.Minute
 )
 
 // Tracker knows how long each problem has lasted, so that a short one raises no alarm. Every
@@ -32,8 +32,8 @@ type Tracker struct {
 // span is when a problem was seen. It has had no break since resumed.
 type span struct{ first, resumed, last time.Time }
 
-func (s span) hasLasted(hold time.Duration, now time.Time) bool {
-	return now.Sub(s.resumed) >= hold || now.Sub(s.first) >= hold+extraHold
+func (s span) hasLasted(raiseAfter time.Duration, now time.Time) bool {
+	return now.Sub(s.resumed) >= raiseAfter || now.Sub(s.first) >= raiseAfter+extraWait
 }
 
 // Observe notes what is wrong at one moment.
@@ -80,7 +80,7 @@ func (t *Tracker) note(key string, before, now time.Time) {
 func (t *Tracker) lastingCauses(a health.Alarm, known []string) (causes []string) {
 	for _, c := range slices.Concat(a.Causes, known) {
 		s, seen := t.seen[causeKey(a, c)]
-		if seen && (slices.Contains(known, c) || s.hasLasted(a.Kind.Hold(), t.now)) {
+		if seen && (slices.Contains(known, c) || s.hasLasted(a.Kind.RaiseAfter(), t.now)) {
 			causes = append(causes, c)
 		}
 	}
@@ -109,7 +109,7 @@ func (t *Tracker) Lasting() []health.Alarm {
 }
 
 func (t *Tracker) hasLasted(a health.Alarm) bool {
-	return t.seen[a.Key()].hasLasted(a.Kind.Hold(), t.now)
+	return t.seen[a.Key()].hasLasted(a.Kind.RaiseAfter(), t.now)
 }
 
 func (t *Tracker) hasHadConsulFor(d time.Duration) bool { return t.now.Sub(t.stale) >= d }

@@ -127,7 +127,7 @@ func TestClientThatConfirmsInPlaceOfAStandbyRaisesAnAlarm(t *testing.T) {
 	}
 }
 
-// Hold panics for a kind without a row, and doctor would leave it out.
+// RaiseAfter panics for a kind without a row, and doctor would leave it out.
 func TestEveryKindHasARow(t *testing.T) {
 	source, err := os.ReadFile("kinds.go")
 	if err != nil {

@@ -62,9 +62,9 @@ var fromChecks = []Kind{Application, Disk, Files}
 
 // KindInfo describes a kind of alarm.
 type KindInfo struct {
-	Kind Kind
-	Hold time.Duration // how long the problem must last before it is raised
-	Good string        // what doctor prints if there is no such alarm
+	Kind       Kind
+	RaiseAfter time.Duration // how long the problem must last before it is raised
+	Good       string        // what doctor prints if there is no such alarm
 }
 
 // Kinds lists all kinds of alarm, the worst first.
@@ -104,5 +104,5 @@ func (k Kind) index() int {
 	return slices.IndexFunc(Kinds(), func(info KindInfo) bool { return info.Kind == k })
 }
 
-// Hold returns how long a problem of this kind must last before its alarm is raised.
-func (k Kind) Hold() time.Duration { return Kinds()[k.index()].Hold }
+// RaiseAfter returns how long a problem of this kind must last before its alarm is raised.
+func (k Kind) RaiseAfter() time.Duration { return Kinds()[k.index()].RaiseAfter }
