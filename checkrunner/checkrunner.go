@@ -98,7 +98,7 @@ func Run(ctx context.Context, o Options) error {
 		all.Go(func() { r.loop(ctx, c) })
 	}
 	if o.Kind == cluster.Manager {
-		all.Go(func() { r.holdConnection(ctx) })
+		all.Go(func() { r.watchConnection(ctx) })
 	}
 	all.Go(func() { r.watchSync(ctx) })
 	if events, ok := o.Units.(UnitEvents); ok {
@@ -275,13 +275,13 @@ func (r *checkRunner) watchSync(ctx context.Context) {
 	}
 }
 
-// holdConnection keeps an idle connection to the database. When that connection is lost, the
+// watchConnection keeps an idle connection to the database. When that connection is lost, the
 // database checks run at once.
-func (r *checkRunner) holdConnection(ctx context.Context) {
+func (r *checkRunner) watchConnection(ctx context.Context) {
 	delay := retrySoon
 	for ctx.Err() == nil {
 		start := time.Now()
-		err := r.Database.Hold(ctx)
+		err := r.Database.WaitForDisconnect(ctx)
 		if ctx.Err() != nil {
 			return
 		}

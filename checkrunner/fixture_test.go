@@ -128,7 +128,7 @@ func (d *database) Role(ctx context.Context) (Role, error) {
 	return d.role, err
 }
 
-func (d *database) Hold(ctx context.Context) error {
+func (d *database) WaitForDisconnect(ctx context.Context) error {
 	d.mu.Lock()
 	refuse, lost := d.refuse, d.lost
 	d.mu.Unlock()

@@ -60,14 +60,14 @@ func TestObserveDistinguishesStates(t *testing.T) {
 	}
 }
 
-// Hold returns when the postmaster dies, even if its children are still alive.
+// WaitForDisconnect returns when the postmaster dies, even if its children are still alive.
 func TestHold(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	ended := make(chan time.Time, 1)
 	go func() {
-		if err := a.Monitor.Hold(ctx); err != nil && ctx.Err() == nil {
+		if err := a.Monitor.WaitForDisconnect(ctx); err != nil && ctx.Err() == nil {
 			ended <- time.Now()
 		}
 	}()
@@ -87,8 +87,8 @@ func TestHold(t *testing.T) {
 
 	stopped, cancel := context.WithCancel(ctx)
 	cancel()
-	if err := a.Monitor.Hold(stopped); err == nil {
-		t.Error("Hold succeeded without a server")
+	if err := a.Monitor.WaitForDisconnect(stopped); err == nil {
+		t.Error("WaitForDisconnect succeeded without a server")
 	}
 }
 
