@@ -43,7 +43,7 @@ func (r *runner) drill(ctx context.Context, repo *Repository, t task) (string, e
 
 // drillNewest is the part of drill that reads the repository.
 func (r *runner) drillNewest(ctx context.Context, repo *Repository, t task, live []backups.Checksums) (string, error) {
-	release := HoldFiles(ctx, r.reg, t.progress)
+	release := AnnounceReader(ctx, r.reg, t.progress)
 	defer release()
 	p, err := repo.findKept(ctx, t.claim.Began, r.reg)
 	if err = cmp.Or(p.CheckReadable(), err); err != nil {

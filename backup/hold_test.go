@@ -19,21 +19,21 @@ func TestOldBackupsStayWhileSomebodyReads(t *testing.T) {
 	expire := func(when string, want int) {
 		t.Helper()
 		n.update(t, func(s *backups.State) { s.Claim(backups.Files, "a", n.task.view, time.Now()) })
-		must(t, n.expireUnlessHeld(ctx, n.repo, contents, n.task))
+		must(t, n.expireUnlessInUse(ctx, n.repo, contents, n.task))
 		if got := len(n.repo.mustList(t).Files); got != want {
 			t.Fatalf("%s: %d backups are left, want %d", when, got, want)
 		}
 	}
-	release := HoldFiles(ctx, n.reg, func(string) { t.Error("the reader waits, although nothing is being deleted") })
+	release := AnnounceReader(ctx, n.reg, func(string) { t.Error("the reader waits, although nothing is being deleted") })
 	expire("during a restore", 2)
 	release()
-	n.update(t, func(s *backups.State) { s.Held = s.Held.Add(-backups.HoldFor) })
+	n.update(t, func(s *backups.State) { s.ReaderSeen = s.ReaderSeen.Add(-backups.ReaderTTL) })
 	expire("after the restore", 1)
 
 	// That run has not ended yet, so the next reader waits for it.
 	waits := 0
 	n.update(t, func(s *backups.State) { s.Change(backups.Files, func(run *backups.Run) { run.Seen = time.Now() }) })
-	HoldFiles(ctx, n.reg, func(string) {
+	AnnounceReader(ctx, n.reg, func(string) {
 		waits++
 		n.update(t, func(s *backups.State) { s.Change(backups.Files, func(run *backups.Run) { run.Seen = time.Time{} }) })
 	})()
@@ -63,15 +63,15 @@ func TestALockPutsOffTheDeletionButNotForEver(t *testing.T) {
 	_, err = input.Write(make([]byte, 2<<20)) // more than a pipe holds, so restic has its lock
 	must(t, err)
 
-	must(t, n.expireUnlessHeld(ctx, n.repo, contents, n.task))
+	must(t, n.expireUnlessInUse(ctx, n.repo, contents, n.task))
 	n.update(t, func(s *backups.State) { s.LockedSince = s.LockedSince.Add(-backups.LockedFor) })
-	if err := n.expireUnlessHeld(ctx, n.repo, contents, n.task); !restic.IsLocked(err) {
+	if err := n.expireUnlessInUse(ctx, n.repo, contents, n.task); !restic.IsLocked(err) {
 		t.Errorf("after a day: got %v, want an error that names the lock", err)
 	}
 
 	must(t, input.Close())
 	must(t, other.Wait())
-	must(t, n.expireUnlessHeld(ctx, n.repo, contents, n.task))
+	must(t, n.expireUnlessInUse(ctx, n.repo, contents, n.task))
 	if got := len(n.repo.mustList(t).Files); got != 1 {
 		t.Errorf("%d backups are left, want 1", got)
 	}

@@ -225,7 +225,7 @@ func (r *Repository) giveFolders(dir string) {
 // missing from the start of the newest base backup on. It returns the earlier gaps, which no new
 // backup can mend.
 func (r *Repository) Verify(ctx context.Context, reg *registry.Client) (earlier []backups.Segment, err error) {
-	release := HoldFiles(ctx, reg, func(string) {})
+	release := AnnounceReader(ctx, reg, func(string) {})
 	defer release()
 	if err := errors.Join(r.verifyDatabase(ctx, reg), r.verifyFiles(ctx, reg)); err != nil {
 		return nil, err

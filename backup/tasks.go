@@ -237,7 +237,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if err := contents.CheckReadable(); err != nil { // restic cannot tell which data that backup needs
 		return result, fmt.Errorf("%w, but none expires, because %w", errSaved, err)
 	}
-	return result, cmp.Or(r.expireUnlessHeld(ctx, repo, contents, t), checkPathLengths(files))
+	return result, cmp.Or(r.expireUnlessInUse(ctx, repo, contents, t), checkPathLengths(files))
 }
 
 // position returns the end of the local WAL, or zero if the database does not answer.

@@ -47,7 +47,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 			_ = h.backUp(ctx, backups.WAL) // it warns
 		}
 	}
-	release := backup.HoldFiles(ctx, reg, h.Show.Tick)
+	release := backup.AnnounceReader(ctx, reg, h.Show.Tick)
 	defer release()
 	work := stage(filepath.Join(e.Dir, "stage"))
 	from, err := h.find(ctx, e.At, work, reg)

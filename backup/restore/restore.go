@@ -289,7 +289,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 		return Plan{}, err
 	}
 	defer unlock()
-	release := backup.HoldFiles(ctx, h.Registry, h.Show.Tick)
+	release := backup.AnnounceReader(ctx, h.Registry, h.Show.Tick)
 	defer release()
 	work := h.Layout.Restore()
 	from, err := h.find(ctx, at, stage(work), h.Registry)
@@ -334,7 +334,7 @@ func (h *Host) ToTime(ctx context.Context, p Progress, skipStandbys bool) (Kept,
 	if err := j.checkCluster(ctx); err != nil {
 		return Kept{}, err
 	}
-	release := backup.HoldFiles(ctx, h.Registry, h.Show.Tick)
+	release := backup.AnnounceReader(ctx, h.Registry, h.Show.Tick)
 	defer release()
 	return j.run(ctx, j.inCluster(skipStandbys))
 }

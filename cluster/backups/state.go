@@ -56,7 +56,7 @@ type State struct {
 	Nodes     map[string]Node `json:"nodes,omitempty"`
 
 	VerifyFailed time.Time `json:"verify_failed,omitzero"` // when it last failed for the database
-	Held         time.Time `json:"held,omitzero"`          // the last heartbeat of whoever reads the backups of files
+	ReaderSeen   time.Time `json:"held,omitzero"`          // the last heartbeat of whoever reads the backups of files
 	LockedSince  time.Time `json:"locked_since,omitzero"`  // since when a lock puts off the deletion of old backups of files
 
 	// FilesFailedVerify is true from a failed verification of the files until one passes. A new
@@ -278,12 +278,12 @@ func (s *State) Claim(t Task, node string, v cluster.View, now time.Time) bool {
 	return true
 }
 
-// HoldFor is how long after a reader's last heartbeat no backup of files is deleted.
-const HoldFor = 5 * time.Minute
+// ReaderTTL is how long after a reader's last heartbeat no backup of files is deleted.
+const ReaderTTL = 5 * time.Minute
 
 // BeginDeleting lets the running task Files delete old backups, unless somebody reads.
 func (s *State) BeginDeleting(now time.Time) bool {
-	if now.Sub(s.Held).Abs() < HoldFor {
+	if now.Sub(s.ReaderSeen).Abs() < ReaderTTL {
 		return false
 	}
 	s.Change(Files, func(run *Run) { run.Deleting = true })

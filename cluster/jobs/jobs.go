@@ -135,9 +135,9 @@ func AfterRestore(r Reply) Reply {
 	return Reply{Result: Undone}
 }
 
-// IsHeld reports whether new attempts must wait. The active node's lease ends at leaseEnd, and the
+// MustWait reports whether new attempts must wait. The active node's lease ends at leaseEnd, and the
 // leases of all earlier active nodes have ended by formerLeaseEnd.
-func IsHeld(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
+func MustWait(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
 	// The former active node may have begun attempts that this database lacks.
 	mayLackCommits := v.SyncMode() == cluster.Async || v.Elected.Minority != nil
 	unknownAttempts := mayLackCommits && now.Before(formerLeaseEnd.Add(Grace(cluster.Runner)))

@@ -109,7 +109,7 @@ func TestClassify(t *testing.T) {
 	}
 }
 
-func TestIsHeld(t *testing.T) {
+func TestMustWait(t *testing.T) {
 	now, async := time.Unix(1000, 0), cluster.Info{Options: cluster.Options{"sync_mode": "async"}}
 	for name, c := range map[string]struct {
 		info                        cluster.Info
@@ -124,17 +124,17 @@ func TestIsHeld(t *testing.T) {
 		"maintenance of one unit":    {cluster.Info{Maintenance: &cluster.Maintenance{Units: []string{"web"}}}, time.Second, time.Hour, false},
 		"a restore":                  {cluster.Info{Restore: &cluster.Restore{}}, time.Second, time.Hour, true},
 	} {
-		if got := IsHeld(cluster.View{Info: &c.info}, now, now.Add(c.leaseLeft), now.Add(-c.sinceFormerLease)); got != c.want {
+		if got := MustWait(cluster.View{Info: &c.info}, now, now.Add(c.leaseLeft), now.Add(-c.sinceFormerLease)); got != c.want {
 			t.Errorf("%s: got %t", name, got)
 		}
 	}
 }
 
 // A minority's database lacks the attempts that the majority has begun. They may still run.
-func TestIsHeldAfterAMinorityHasWon(t *testing.T) {
+func TestMustWaitAfterAMinorityHasWon(t *testing.T) {
 	now, v := time.Unix(1000, 0), cluster.View{Elected: cluster.Assignment{Minority: &cluster.KeptMinority{}}}
 	for since, want := range map[time.Duration]bool{Grace(cluster.Runner) - 1: true, Grace(cluster.Runner): false} {
-		if got := IsHeld(v, now, now.Add(time.Second), now.Add(-since)); got != want {
+		if got := MustWait(v, now, now.Add(time.Second), now.Add(-since)); got != want {
 			t.Errorf("%s after the former lease: got %t", since, got)
 		}
 	}
