@@ -73,7 +73,7 @@ func showSettings(c *urfave.Context, m *member, _ []string) error {
 		}
 		lines = append(lines, line)
 	}
-	return show(c, map[string]any{"settings": cluster.Options{}.With(wanted), "nodes": reports}, func(w io.Writer) {
+	return show(c, map[string]any{"settings": cluster.PostgresSettings{}.With(wanted), "nodes": reports}, func(w io.Writer) {
 		table(w, "SETTING CLUSTER "+strings.Join(managers, " "), lines)
 		for _, name := range managers {
 			if problem := reports[name].Problem; problem != "" {
@@ -83,7 +83,7 @@ func showSettings(c *urfave.Context, m *member, _ []string) error {
 	})
 }
 
-func parseSettings(c *urfave.Context) (cluster.Options, error) {
+func parseSettings(c *urfave.Context) (cluster.PostgresSettings, error) {
 	args, err := parseArgs(c)
 	if err != nil {
 		return nil, err
@@ -91,7 +91,7 @@ func parseSettings(c *urfave.Context) (cluster.Options, error) {
 	if len(args) == 0 {
 		return nil, usageWithHelp(c, "give at least one NAME=VALUE")
 	}
-	settings := cluster.Options{}
+	settings := cluster.PostgresSettings{}
 	for _, arg := range args {
 		name, value, ok := strings.Cut(arg, "=")
 		if !ok || name == "" {

@@ -99,9 +99,9 @@ func (c OptionChange) String() string {
 	return fmt.Sprintf("%s%s: %s -> %s", c.Name, where, cmp.Or(c.Old, "default"), cmp.Or(c.New, "default"))
 }
 
-// DiffOptions returns the options that differ between before and after, sorted by name. node is
-// empty for cluster options.
-func DiffOptions(node string, before, after Options) (list []OptionChange) {
+// DiffOptions returns the options or settings that differ between before and after, sorted by
+// name. node is empty for those of the cluster.
+func DiffOptions[M Options | PostgresSettings](node string, before, after M) (list []OptionChange) {
 	names := slices.Collect(maps.Keys(before))
 	names = slices.AppendSeq(names, maps.Keys(after))
 	slices.Sort(names)

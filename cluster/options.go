@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Options maps names to values, as an operator wrote them. It holds either understudy's options,
-// which have passed CheckOptions, or PostgreSQL's settings.
+// Options maps the names of understudy's options to their values, as an operator wrote them. They
+// have passed CheckOptions.
 type Options map[string]string
 
 // Option describes one of understudy's options.

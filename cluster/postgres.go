@@ -113,13 +113,21 @@ type RulesReport struct {
 // ReadOnlySetting is the one of SettingsReport.Compared that makes a server refuse writes.
 const ReadOnlySetting = "default_transaction_read_only"
 
+// PostgresSettings maps the names of PostgreSQL's settings to their values.
+type PostgresSettings map[string]string
+
+// With returns a copy of s with overrides applied. An empty value removes the setting.
+func (s PostgresSettings) With(overrides PostgresSettings) PostgresSettings {
+	return PostgresSettings(Options(s).With(Options(overrides)))
+}
+
 // SettingsReport describes PostgreSQL's settings on one node.
 type SettingsReport struct {
-	Known          bool     `json:"known"`                     // false while the server is down
-	Applied        Options  `json:"applied,omitempty"`         // Info.Postgres, as the server has read it
-	Values         Options  `json:"values,omitempty"`          // in effect, for those and the pending ones
-	PendingRestart []string `json:"pending_restart,omitempty"` // sorted
-	Problem        string   `json:"problem,omitempty"`
+	Known          bool             `json:"known"`                     // false while the server is down
+	Applied        PostgresSettings `json:"applied,omitempty"`         // Info.Postgres, as the server has read it
+	Values         PostgresSettings `json:"values,omitempty"`          // in effect, for those and the pending ones
+	PendingRestart []string         `json:"pending_restart,omitempty"` // sorted
+	Problem        string           `json:"problem,omitempty"`
 	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the
 	// next statement to run against that.
 	AsyncCommits string `json:"async_commits,omitempty"`
@@ -128,7 +136,7 @@ type SettingsReport struct {
 	// Unlogged names one of the application's UNLOGGED tables that has rows, with its database.
 	Unlogged string `json:"unlogged,omitempty"`
 	// Compared has some settings that change what SQL means, and so should be equal on all managers.
-	Compared Options `json:"compared,omitempty"`
+	Compared PostgresSettings `json:"compared,omitempty"`
 	// Rules is a checksum of the rules in pg_hba.conf. It is empty while clients are denied.
 	Rules string `json:"rules,omitempty"`
 }

@@ -21,8 +21,8 @@ type Info struct {
 	Options  Options   `json:"options,omitempty"`
 	Paused   *Pause    `json:"paused,omitempty"` // nil unless the cluster is paused
 
-	Maintenance *Maintenance `json:"maintenance,omitempty"` // nil unless it is on
-	Postgres    Options      `json:"postgres,omitempty"`    // settings of PostgreSQL for all managers
+	Maintenance *Maintenance     `json:"maintenance,omitempty"` // nil unless it is on
+	Postgres    PostgresSettings `json:"postgres,omitempty"`    // settings of PostgreSQL for all managers
 
 	Restore  *Restore     `json:"restore,omitempty"`  // nil unless one is under way
 	Restored wal.Timeline `json:"restored,omitempty"` // the timeline on which the last restore continued

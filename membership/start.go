@@ -51,7 +51,7 @@ const recordStep = "record the cluster"
 type starting struct {
 	h               *node.Host
 	discardUnlogged bool
-	settings        cluster.Options // of PostgreSQL
+	settings        cluster.PostgresSettings // of PostgreSQL
 }
 
 func (s starting) check(ctx context.Context) error {

@@ -109,8 +109,8 @@ type Request struct {
 
 	StepTimeout time.Duration // join: the limit of each step except the clone; zero: none
 
-	DiscardUnlogged bool            // start: accept that UNLOGGED tables lose their rows
-	Postgres        cluster.Options // start: the values of 'postgres set'
+	DiscardUnlogged bool                     // start: accept that UNLOGGED tables lose their rows
+	Postgres        cluster.PostgresSettings // start: the values of 'postgres set'
 
 	// Seed restores a backup into dir, for a join that does not clone the active node. It may be
 	// nil.

@@ -96,7 +96,7 @@ func TestFirstCloneKeepsTheOldData(t *testing.T) {
 	b := newNode(t, ca, "node-b", "127.10.2.12", pgtest.Fresh)
 	before, err := b.Data.ControlData(ctx)
 	must(t, err)
-	_, err = a.Settings.ApplyShared(ctx, cluster.Options{"temp_file_limit": "0"}) // a clone needs no temporary file
+	_, err = a.Settings.ApplyShared(ctx, cluster.PostgresSettings{"temp_file_limit": "0"}) // a clone needs no temporary file
 	must(t, err)
 	must(t, os.Remove(filepath.Join(a.Instance.DataDir, "postgresql.auto.conf"))) // as after a restore
 	must(t, b.Copier.Clone(ctx, a.upstream(), nil))

@@ -147,7 +147,7 @@ func TestOwnersSettingsDoNotReachOurSessions(t *testing.T) {
 func TestPinnedSettingsDoNotHideThoseOfTheCluster(t *testing.T) {
 	t.Parallel()
 	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.62.3.84")
-	want := cluster.Options{"timezone": "Europe/Berlin", "statement_timeout": "30s", "work_mem": "8MB"}
+	want := cluster.PostgresSettings{"timezone": "Europe/Berlin", "statement_timeout": "30s", "work_mem": "8MB"}
 	r, err := n.Settings.ApplyShared(ctxOf(t), want)
 	if err != nil || !maps.Equal(r.Values, want) {
 		t.Errorf("got %v, %v; want %v", r.Values, err, want)
@@ -160,10 +160,10 @@ func TestPinnedSettingsDoNotHideThoseOfTheCluster(t *testing.T) {
 		t.Errorf("a read-only server reports %q, %v", r.Compared, err)
 	}
 	// PostgreSQL takes this zone on its command line. In a file it is a syntax error.
-	if n.Settings.CheckShared(ctxOf(t), cluster.Options{"timezone": `<A\'B>1`}) == nil {
+	if n.Settings.CheckShared(ctxOf(t), cluster.PostgresSettings{"timezone": `<A\'B>1`}) == nil {
 		t.Error("a value with a backslash passes")
 	}
-	if _, err := n.Settings.ApplyShared(ctxOf(t), cluster.Options{"work_mem": "64", "temp_file_limit": "0"}); err != nil {
+	if _, err := n.Settings.ApplyShared(ctxOf(t), cluster.PostgresSettings{"work_mem": "64", "temp_file_limit": "0"}); err != nil {
 		t.Errorf("with little memory and no temporary files: %v", err)
 	}
 	if _, err := n.Setup.Dump(ctxOf(t), new(bytes.Buffer)); err != nil {
@@ -205,7 +205,7 @@ func TestAlterSystemOfAPinnedSettingIsReported(t *testing.T) {
 	t.Parallel()
 	n := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	n.sql(t, "alter system set timezone = 'Asia/Tokyo'")
-	r, err := n.Settings.ApplyShared(ctxOf(t), cluster.Options{"timezone": "Europe/Paris"})
+	r, err := n.Settings.ApplyShared(ctxOf(t), cluster.PostgresSettings{"timezone": "Europe/Paris"})
 	if must(t, err); !strings.Contains(r.Problem, "overrides the cluster's timezone") {
 		t.Errorf("the problem is %q", r.Problem)
 	}

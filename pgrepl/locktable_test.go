@@ -20,7 +20,7 @@ func TestApplySharedEndsTheSessionsThatFillTheLockTableOfAStandby(t *testing.T) 
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.62.18.7", "127.62.18.8")
-	fill := func(n *node, settings cluster.Options) *pgx.Conn {
+	fill := func(n *node, settings cluster.PostgresSettings) *pgx.Conn {
 		c, err := pgx.Connect(ctx, n.DSN())
 		must(t, err)
 		t.Cleanup(func() { c.Close(ctx) })
@@ -32,7 +32,7 @@ func TestApplySharedEndsTheSessionsThatFillTheLockTableOfAStandby(t *testing.T) 
 		return c
 	}
 
-	for _, settings := range []cluster.Options{nil, {"work_mem": "5MB"}} { // a change needs an earlier login
+	for _, settings := range []cluster.PostgresSettings{nil, {"work_mem": "5MB"}} { // a change needs an earlier login
 		onStandby := fill(b, settings)
 		waitFor(t, "the standby admits a login", func() bool {
 			_, err := b.Settings.ApplyShared(ctx, settings)

@@ -183,7 +183,7 @@ CREATE TABLE public.t AS SELECT current_setting('lc_monetary');
 func TestLoadRefreshesViewsWithTheServersSettings(t *testing.T) {
 	t.Parallel()
 	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.71.6.24"), ctxOf(t)
-	_, err := n.Settings.ApplyShared(ctx, cluster.Options{"timezone": "Europe/Berlin"})
+	_, err := n.Settings.ApplyShared(ctx, cluster.PostgresSettings{"timezone": "Europe/Berlin"})
 	must(t, err)
 	n.sql(t, "alter system set default_text_search_config = german")
 	for _, database := range []string{"own", "shop"} {

@@ -40,7 +40,7 @@ var (
 // CheckShared returns an error unless the cluster may share these settings, and a server on this
 // host can start with them. It needs no running server. A limit that is shared already may stay too
 // low, because RaiseLimits overrides it.
-func (s *Settings) CheckShared(ctx context.Context, settings cluster.Options) error {
+func (s *Settings) CheckShared(ctx context.Context, settings cluster.PostgresSettings) error {
 	control, err := s.data.ControlData(ctx)
 	if err != nil {
 		return err
@@ -67,7 +67,7 @@ const trialConf = "min_wal_size = 2GB\nmax_wal_size = 2GB\n"
 //
 // "--check" allocates the shared memory, beside that of the running server. The host may not have
 // it twice, so only a change that needs a restart is tried that way.
-func (s *Settings) tryShared(ctx context.Context, settings cluster.Options, old string) error {
+func (s *Settings) tryShared(ctx context.Context, settings cluster.PostgresSettings, old string) error {
 	if len(settings) == 0 {
 		return nil
 	}
@@ -114,7 +114,7 @@ func (s *Settings) tryShared(ctx context.Context, settings cluster.Options, old 
 
 // needsRestart reports whether settings adds, changes or removes a line of old that PostgreSQL
 // reads only when it starts. known is the output of "postgres --describe-config".
-func needsRestart(known, old string, settings cluster.Options) bool {
+func needsRestart(known, old string, settings cluster.PostgresSettings) bool {
 	for line := range strings.Lines(known) {
 		name, rest, _ := strings.Cut(line, "\t")
 		if !strings.HasPrefix(rest, "postmaster\t") {
@@ -129,7 +129,7 @@ func needsRestart(known, old string, settings cluster.Options) bool {
 	return false
 }
 
-func checkSharedNames(known string, settings cluster.Options) error {
+func checkSharedNames(known string, settings cluster.PostgresSettings) error {
 	allowed := slices.Clone(sharedNames)
 	for line := range strings.Lines(known) { // name, context, group, type, ...
 		f := strings.Split(line, "\t")
@@ -153,7 +153,7 @@ func checkSharedNames(known string, settings cluster.Options) error {
 // server cannot start can be taken back.
 //
 // The caller repeats it, so it also repairs or reports what an operator has changed by hand.
-func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
+func (s *Settings) ApplyShared(ctx context.Context, settings cluster.PostgresSettings) (r cluster.SettingsReport, err error) {
 	defer wrap(&err, "apply the cluster's settings")
 	defer func() {
 		if hasState(err, outOfMemory) {
@@ -190,7 +190,7 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.Options) (r
 	return r, nil
 }
 
-func (s *Settings) writeShared(ctx context.Context, settings cluster.Options) error {
+func (s *Settings) writeShared(ctx context.Context, settings cluster.PostgresSettings) error {
 	// A forged name can hold whole lines. An unchanged text would then not mean unchanged settings.
 	if err := checkParameters(settings); err != nil {
 		return err
@@ -313,7 +313,7 @@ func (s *Settings) invalidValue(ctx context.Context, c *pgx.Conn) (string, error
 
 // reportShared uses a new session, because a pooled one may not have seen the reload yet. It only
 // reads, and keeps the server's synchronous_commit for asyncCommitsSQL.
-func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (r cluster.SettingsReport, err error) {
+func (s *Settings) reportShared(ctx context.Context, settings cluster.PostgresSettings) (r cluster.SettingsReport, err error) {
 	c, err := s.sessions.dial(ctx, s.cfg.SocketDir, "postgres", nil)
 	if err != nil {
 		return r, err
@@ -362,7 +362,7 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.Options) (
 	if err != nil {
 		return cluster.SettingsReport{}, err
 	}
-	r.Known, r.Applied, r.Values = true, settings, cluster.Options{}
+	r.Known, r.Applied, r.Values = true, settings, cluster.PostgresSettings{}
 	for i, name := range names {
 		r.Values[name] = values[i]
 	}

@@ -19,7 +19,7 @@ func TestTrialKnowsTheSegmentSize(t *testing.T) {
 	n, ctx := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), ctxOf(t)
 	try := func(name, value string, valid bool) {
 		t.Helper()
-		err := n.Settings.CheckShared(ctx, cluster.Options{name: value})
+		err := n.Settings.CheckShared(ctx, cluster.PostgresSettings{name: value})
 		if valid && err != nil || !valid && (err == nil || !strings.Contains(err.Error(), "at least twice")) {
 			t.Errorf("%s=%s: %v", name, value, err)
 		}
@@ -43,7 +43,7 @@ func TestTrialAllocatesOnlyForARestart(t *testing.T) {
 	t.Parallel()
 	n, ctx := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), ctxOf(t)
 	n.prepare(t)
-	shared := cluster.Options{"huge_pages": "on", "shared_buffers": "7TB", "wal_buffers": "1MB"}
+	shared := cluster.PostgresSettings{"huge_pages": "on", "shared_buffers": "7TB", "wal_buffers": "1MB"}
 	must(t, os.WriteFile(filepath.Join(filepath.Dir(n.ConfigFile), "conf.d", "understudy.every-node.conf"),
 		[]byte("#\nhuge_pages = 'on'\nshared_buffers = '7TB'\nwal_buffers = '1MB'\n"), 0o644))
 	for _, c := range []struct{ name, value, want string }{
@@ -54,13 +54,13 @@ func TestTrialAllocatesOnlyForARestart(t *testing.T) {
 		{"autovacuum_max_workers", "5", "could not map"},
 		{"wal_buffers", "", "could not map"},
 	} {
-		settings := shared.With(cluster.Options{c.name: c.value})
+		settings := shared.With(cluster.PostgresSettings{c.name: c.value})
 		err := n.Settings.CheckShared(ctx, settings)
 		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s=%s: %v, want %q", c.name, c.value, err, c.want)
 		}
 	}
-	_, err := n.Settings.ApplyShared(ctx, shared.With(cluster.Options{"work_mem": "8MB"}))
+	_, err := n.Settings.ApplyShared(ctx, shared.With(cluster.PostgresSettings{"work_mem": "8MB"}))
 	must(t, err)
 }
 
@@ -69,9 +69,9 @@ func TestOnlyAChangedLimitCountsAsLowered(t *testing.T) {
 	t.Parallel()
 	n, ctx := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11"), ctxOf(t)
 	before := n.query(t, "show max_connections")
-	_, err := n.Settings.ApplyShared(ctx, cluster.Options{"max_connections": "11"})
+	_, err := n.Settings.ApplyShared(ctx, cluster.PostgresSettings{"max_connections": "11"})
 	must(t, err)
-	changed := cluster.Options{"max_connections": "11", "work_mem": "8MB"}
+	changed := cluster.PostgresSettings{"max_connections": "11", "work_mem": "8MB"}
 	must(t, n.Settings.CheckShared(ctx, changed))
 	_, err = n.Settings.ApplyShared(ctx, changed)
 	must(t, err)
@@ -79,7 +79,7 @@ func TestOnlyAChangedLimitCountsAsLowered(t *testing.T) {
 	if got := n.query(t, next); got != before {
 		t.Errorf("the next start has max_connections = %s, want %s", got, before)
 	}
-	err = n.Settings.CheckShared(ctx, cluster.Options{"max_connections": "10"})
+	err = n.Settings.CheckShared(ctx, cluster.PostgresSettings{"max_connections": "10"})
 	if err == nil || !strings.Contains(err.Error(), "cannot be lowered") {
 		t.Errorf("a lower value: %v", err)
 	}
@@ -147,9 +147,9 @@ func TestForgedNameRevealsNoSetting(t *testing.T) {
 	must(t, os.WriteFile(filepath.Join(filepath.Dir(n.ConfigFile), "conf.d", "operator.conf"),
 		[]byte("archive_cleanup_command = 'PASSWORD=secret clean'\n"), 0o644))
 	const zone = "a archive_cleanup_command b0" // valid by the rules of POSIX
-	_, err := n.Settings.ApplyShared(ctx, cluster.Options{"log_timezone": zone, "work_mem": "8MB"})
+	_, err := n.Settings.ApplyShared(ctx, cluster.PostgresSettings{"log_timezone": zone, "work_mem": "8MB"})
 	must(t, err)
-	report, err := n.Settings.ApplyShared(ctx, cluster.Options{"log_timezone = '" + zone + "'\nwork_mem": "8MB"})
+	report, err := n.Settings.ApplyShared(ctx, cluster.PostgresSettings{"log_timezone = '" + zone + "'\nwork_mem": "8MB"})
 	if err == nil || len(report.Values) > 0 {
 		t.Errorf("the report has %v, and the error is %v", report.Values, err)
 	}

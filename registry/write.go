@@ -69,7 +69,7 @@ func (c *Store) SetOptions(ctx context.Context, change cluster.Options) (before,
 }
 
 // SetPostgres is SetOptions for PostgreSQL's settings.
-func (c *Store) SetPostgres(ctx context.Context, change cluster.Options) error {
+func (c *Store) SetPostgres(ctx context.Context, change cluster.PostgresSettings) error {
 	return c.modifyInfo(ctx, func(info *cluster.Info) { info.Postgres = info.Postgres.With(change) })
 }
 

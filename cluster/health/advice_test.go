@@ -63,8 +63,8 @@ func TestAdviceComparesSettings(t *testing.T) {
 		{"datestyle", "iso, mdy", "ISO,MDY", false},
 	} {
 		s := healthy() // the third node reports none, like one of a former version
-		s.Nodes[0].Report.Settings.Compared = cluster.Options{c.name: c.onA}
-		s.Nodes[1].Report.Settings.Compared = cluster.Options{c.name: c.onB}
+		s.Nodes[0].Report.Settings.Compared = cluster.PostgresSettings{c.name: c.onA}
+		s.Nodes[1].Report.Settings.Compared = cluster.PostgresSettings{c.name: c.onB}
 		got, want := Advice(s), c.name+" is '"+c.onB+"' on b, but '"+c.onA+"' on a"
 		if c.differs && (len(got) != 1 || !strings.Contains(got[0].Text, want)) || !c.differs && len(got) > 0 {
 			t.Errorf("%v: got %v", c, got)

@@ -310,5 +310,5 @@ func TestRemedyForAFailedNode(t *testing.T) {
 }
 
 func setReadOnly(n *Node, value string) {
-	n.Report.Settings.Compared = cluster.Options{"default_transaction_read_only": value}
+	n.Report.Settings.Compared = cluster.PostgresSettings{"default_transaction_read_only": value}
 }

@@ -20,7 +20,7 @@ const (
 // applySettings gives PostgreSQL the cluster's settings, and keeps the report on them fresh.
 func (a *adapters) applySettings(ctx context.Context, h *handlerrunner.Handler) error {
 	var report cluster.SettingsReport
-	var tried cluster.Options
+	var tried cluster.PostgresSettings
 	var checked time.Time
 	for wait.Sleep(ctx, settingsTick) == nil {
 		info := h.View().Info

@@ -236,12 +236,12 @@ func (c *Client) Recover(ctx context.Context, own wal.Timeline) error {
 }
 
 // CheckShared returns an error unless the cluster may share these settings.
-func (c *Client) CheckShared(ctx context.Context, settings cluster.Options) error {
+func (c *Client) CheckShared(ctx context.Context, settings cluster.PostgresSettings) error {
 	return run(ctx, c, "check-shared", settings, quiet)
 }
 
 // ApplyShared applies the cluster's settings, and reports what is in effect.
-func (c *Client) ApplyShared(ctx context.Context, settings cluster.Options) (cluster.SettingsReport, error) {
+func (c *Client) ApplyShared(ctx context.Context, settings cluster.PostgresSettings) (cluster.SettingsReport, error) {
 	return call[cluster.SettingsReport](ctx, c, "apply-shared", settings, quiet)
 }
 

@@ -115,7 +115,7 @@ func (s *Server) verbs() map[string]verb {
 		"prepare-start": plain(s.prepareStart),
 		"recover":       of(pg.Setup.Recover),
 		"check-shared":  of(pg.Settings.CheckShared),
-		"apply-shared": with(func(ctx context.Context, settings cluster.Options, _ func(string)) (any, error) {
+		"apply-shared": with(func(ctx context.Context, settings cluster.PostgresSettings, _ func(string)) (any, error) {
 			report, err := pg.Settings.ApplyShared(ctx, settings)
 			report.Problem = cmp.Or(report.Problem, s.exportProblem())
 			return report, err
