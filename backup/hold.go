@@ -16,8 +16,8 @@ import (
 // Readers announce themselves in Consul. restic's own lock would need a repository that is not full
 // and not read-only.
 
-// AnnounceReader keeps the cluster from deleting old backups of files until release is called. It first
-// waits for a deletion that is under way, for at most filesTimeout. It never fails, because a
+// AnnounceReader keeps the cluster from deleting old backups of files until release is called. It
+// first waits for a deletion that is under way, for at most filesTimeout. It never fails, because a
 // restore must also work without Consul. reg may be nil.
 func AnnounceReader(ctx context.Context, reg *registry.Client, progress func(string)) (release func()) {
 	if reg == nil {

@@ -34,7 +34,8 @@ type Database interface {
 	Query(ctx context.Context) error
 	// Role returns the server's current replication role.
 	Role(ctx context.Context) (Role, error)
-	// WaitForDisconnect opens an idle connection. It returns as soon as that fails or the connection is lost.
+	// WaitForDisconnect opens an idle connection. It returns as soon as that fails or the
+	// connection is lost.
 	WaitForDisconnect(ctx context.Context) error
 }
 

@@ -12,7 +12,7 @@ import (
 // has been active yet.
 type Epoch uint64
 
-// Info identifies the cluster and holds its settings. It is stored under the key cluster.
+// Info identifies the cluster and holds its options. It is stored under the key cluster.
 type Info struct {
 	ID       string    `json:"id"`
 	Created  time.Time `json:"created"`

@@ -235,8 +235,8 @@ func (m *Monitor) Query(ctx context.Context) error {
 	return m.logins.check(m.sessions, m.LoginsWait)
 }
 
-// WaitForDisconnect opens a session and blocks until it ends, because the postmaster or its own backend exits.
-// It always returns an error: the context's, if that ends first.
+// WaitForDisconnect opens a session and blocks until it ends, because the postmaster or its own
+// backend exits. It always returns an error: the context's, if that ends first.
 func (m *Monitor) WaitForDisconnect(ctx context.Context) error {
 	c, err := m.sessions.connect(ctx)
 	if err != nil {

@@ -135,8 +135,8 @@ func AfterRestore(r Reply) Reply {
 	return Reply{Result: Undone}
 }
 
-// MustWait reports whether new attempts must wait. The active node's lease ends at leaseEnd, and the
-// leases of all earlier active nodes have ended by formerLeaseEnd.
+// MustWait reports whether new attempts must wait. The active node's lease ends at leaseEnd, and
+// the leases of all earlier active nodes have ended by formerLeaseEnd.
 func MustWait(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
 	// The former active node may have begun attempts that this database lacks.
 	mayLackCommits := v.SyncMode() == cluster.Async || v.Elected.Minority != nil

@@ -74,7 +74,7 @@ func overwrite(path string, flag int, deadline time.Duration) error {
 	return errors.Join(err, f.Close())
 }
 
-// Disarm ends the deadline, and keeps the file for the next Arm. It is idempotent.
+// Disarm removes the deadline, and keeps the file for the next Arm. It is idempotent.
 func (s Switch) Disarm() error {
 	if err := os.Rename(string(s), s.Spare()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("release the switch: %w", err)
