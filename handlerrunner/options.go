@@ -36,8 +36,8 @@ type Options struct {
 	WaitFiles func(context.Context, cluster.FilesWait) error
 	// Failing returns the failing health checks of a node, with their output.
 	Failing func(ctx context.Context, node string) (map[string]string, error)
-	// SetDeadman arms the dead man's switch, which kills PostgreSQL at that time if this process has
-	// frozen or died. The zero time disarms it.
+	// SetDeadman arms the dead man's switch, which kills PostgreSQL at that time if this process
+	// has frozen or died. The zero time disarms it.
 	SetDeadman func(until time.Time)
 	// Address returns the report of address-keeper. It may be nil.
 	Address func() cluster.AddressReport
