@@ -61,7 +61,7 @@ func TestObserveDistinguishesStates(t *testing.T) {
 }
 
 // WaitForDisconnect returns when the postmaster dies, even if its children are still alive.
-func TestHold(t *testing.T) {
+func TestWaitForDisconnect(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
