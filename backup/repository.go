@@ -9,7 +9,7 @@
 //	point.go     finds and restores the database at one time
 //	files.go     says which paths a backup covers, and lists the files of one
 //	foreign.go   finds the WAL that a copy of the cluster has archived
-//	hold.go      keeps old backups of files while somebody reads
+//	readers.go   keeps old backups of files while somebody reads
 //	control.go   what commands ask of the daemons
 //	restore/     restores a cluster or a directory; writes and loads snapshots
 //	pgbackrest/  runs pgBackRest; restic/ runs restic
