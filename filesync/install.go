@@ -32,6 +32,7 @@ type job struct {
 	hardLinked   bool       // a change in place would reach the file's other names too
 	noVersion    bool       // there was no room to keep the data of Old
 	inTerm       bool       // the application may write to the folder meanwhile
+	serving      bool       // the node serves clients, whatever it did when the step was decided
 
 	temp  string    // the new file, until it has its name
 	made  tree.ID   // of that file, if it is a regular one
@@ -307,7 +308,7 @@ func (j *job) changeDisk() error {
 		err = j.root.SetMetaOf(j.New.Name, j.seen, j.meta())
 	case j.Old.State != replica.Present || j.Old.Kind != replica.File:
 		err = j.replace()
-	case j.Action == replica.Merge && !j.Old.Unversioned() && j.root.HasWriter(j.New.Name):
+	case (j.Action == replica.Merge || j.serving) && !j.Old.Unversioned() && j.root.HasWriter(j.New.Name):
 		err = errOpen
 	case j.inTerm:
 		err = j.session.unlink(j.root, j.New.Name, j.displace)

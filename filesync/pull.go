@@ -18,7 +18,7 @@ import (
 // the peer went away. That is no failure: a new decision follows.
 var errOutdated = errors.New("the file has changed meanwhile")
 
-// errOpen means that a merge would replace or remove a file that a program has open for writing.
+// errOpen means that a step would replace or remove a file that a program has open for writing.
 var errOpen = errors.New("the file is open for writing")
 
 const (
@@ -175,14 +175,14 @@ func (p *puller) noteResult(j *job, last retry) {
 		p.engine.events.step(j.Step, p.fullName(name), j.noVersion)
 		return
 	}
-	if errors.Is(j.err, errOpen) {
-		p.update(func(r *replica.Replica) { r.NoteOpen(name) })
-		return
-	}
 	if last.isFor(j.Step) {
 		delay = min(2*last.delay, maxRetry)
 	}
 	p.retries[name] = retry{j.Step, delay, time.Now().Add(delay)}
+	if errors.Is(j.err, errOpen) {
+		p.update(func(r *replica.Replica) { r.NoteOpen(name) })
+		return
+	}
 	outdated := errors.Is(j.err, errOutdated) || errors.Is(j.err, tree.ErrReplaced) || tree.IsMissing(j.err)
 	p.with(func(r *replica.Replica) {
 		if r.NoteFailure(name, !outdated, time.Now()); outdated {
@@ -234,7 +234,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	phase := p.terms.phase(term)
 	mayBeReplaced := phase == termMinority || phase != termServing && !term.Promoting
 	for _, j := range jobs {
-		j.inTerm = phase != termClosed
+		j.inTerm, j.serving = phase != termClosed, term.Serving
 		if mayBeReplaced && j.Action == replica.Follow {
 			j.New.AfterTerm = firstTermID(term)
 		}

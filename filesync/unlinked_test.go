@@ -4,6 +4,8 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -173,4 +175,50 @@ func TestAMountOfAReplacedFileIsReported(t *testing.T) {
 			must(t, b.engine.Wait(t.Context(), upload))
 		})
 	}
+}
+
+// A large file takes long to install. The node may become active meanwhile, and start a unit.
+func TestAFetchFromBeforeThePromotionLeavesAFileThatIsOpenForWriting(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("volume", "old")
+	a.sendTo(b)
+	writing := &b.engine.folders[0].writing
+	writing.Lock()
+	resume := sync.OnceFunc(writing.Unlock)
+	defer resume()
+	a.write("volume", "old late")
+	eventually(t, "b has prepared the step", func() bool { return len(b.kept("", "volume")) > 0 })
+	st.activate("b", 2)
+	volume := b.openLog("volume")
+	resume()
+
+	inSync(t, 2, a, b)
+	_, err := volume.WriteString(" new")
+	must(t, err)
+	must(t, b.engine.Wait(t.Context(), cluster.FilesWait{Count: 1, Strict: true}))
+	allHave(t, withConflictCopies(t, map[string]string{"volume": "old new"}, b, "old late"), a, b)
+}
+
+// With two hosts and no witness, each successor serves a minority until the other host is back.
+func TestAMinorityLeavesAFileThatIsOpenForWriting(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("volume", "old")
+	a.sendTo(b)
+	b.stop()
+	a.write("volume", "old late")
+	a.write("z", "arrives")
+	a.sendTo()
+	var term atomic.Value
+	term.Store(servingMinority)
+	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+	volume := b.openLog("volume")
+	b.run()
+	has(t, "z", "arrives", b)
+
+	_, err := volume.WriteString(" new")
+	must(t, err)
+	term.Store(cluster.Term{ID: "2", FirstID: "m", Epoch: 2, Serving: true})
+	st.activate("b", 2)
+	must(t, b.engine.Wait(t.Context(), cluster.FilesWait{Count: 1, Strict: true}))
+	allHave(t, withConflictCopies(t, map[string]string{"volume": "old new", "z": "arrives"}, b, "old late"), a, b)
 }

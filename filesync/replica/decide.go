@@ -120,9 +120,9 @@ func (r *Replica) NoteUnsent(peer, name string) {
 	r.unsent[name].put(peer, true)
 }
 
-// NoteOpen records that a merge has found its file open for writing. The program builds on this
-// node's version, so a later one conflicts with it. That holds until the file has a new version,
-// a peer comes or goes, or the active node changes.
+// NoteOpen records that a step has found its file open for writing. The program builds on this
+// node's version, so a later one conflicts with it. While no active node is known, that one waits.
+// This holds until the file has a new version, a peer comes or goes, or the active node changes.
 func (r *Replica) NoteOpen(name string) { r.open.put(name, true) }
 
 func (r *Replica) hasNotSent(p *Peer, name string) bool {
@@ -152,7 +152,10 @@ func (r *Replica) wants(mine, theirs *Entry) bool {
 func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 	var step Step
 	active := r.Peer(r.active)
+	_, isOpen := r.open[name]
 	switch o, ok := r.bestOffer(name); {
+	case ok && isOpen && r.active == "":
+		return Step{Action: Later}
 	case ok:
 		step = take(Follow, mine, o)
 		step.Obsolete = o.peer == active && mine.final() && o.includes(mine) && r.incoming[mine.identity()] == "" &&

@@ -43,7 +43,7 @@ type Replica struct {
 	todo     set                 // names for which Decide may have a step
 	incoming map[identity]string // the names of files that are still to fetch
 	unsent   map[string]set      // by name, the peers that did not deliver it
-	open     set                 // files that a merge must not replace; see NoteOpen
+	open     set                 // files that a step must not replace; see NoteOpen
 }
 
 type set map[string]struct{}
