@@ -310,6 +310,7 @@ func (j *job) changeDisk() error {
 		err = j.replace()
 	case (j.Action == replica.Merge || j.serving) && !j.Old.Unversioned() && j.root.HasWriter(j.New.Name):
 		err = errOpen
+		j.session.versions.Discard(j.kept...)
 	case j.inTerm:
 		err = j.session.unlink(j.root, j.New.Name, j.displace)
 	default:

@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -221,4 +222,31 @@ func TestAMinorityLeavesAFileThatIsOpenForWriting(t *testing.T) {
 	st.activate("b", 2)
 	must(t, b.engine.Wait(t.Context(), cluster.FilesWait{Count: 1, Strict: true}))
 	allHave(t, withConflictCopies(t, map[string]string{"volume": "old new", "z": "arrives"}, b, "old late"), a, b)
+}
+
+// A version says that its content was replaced at that time. A false one hides the true one.
+func TestAFileThatAMergeHasLeftCanBeRestored(t *testing.T) {
+	st, a, b := pair(t)
+	a.write("volume", "old")
+	a.sendTo(b)
+	b.stop()
+	a.write("volume", "old late")
+	a.sendTo()
+	st.activate("b", 2)
+	volume := b.openLog("volume")
+	b.run()
+	inSync(t, 2, a, b)
+	b.sendTo(a)
+	at := time.Now()
+	time.Sleep(2 * clockTick)
+	_, err := volume.WriteString(" damage")
+	must(t, err)
+	b.sendTo(a)
+
+	onA, errA := a.engine.Versions("/data/volume")
+	onB, errB := b.engine.Versions("/data/volume")
+	must(t, errors.Join(errA, errB))
+	if got := cluster.VersionsToRestore(append(onA, onB...), "/data/volume", at); len(got) != 1 || got[0].Size != int64(len("old")) {
+		t.Errorf("a restore takes the versions %v, want the content from before the damage", got)
+	}
 }

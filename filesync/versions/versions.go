@@ -162,6 +162,17 @@ func (s *Store) Sync(ids ...string) error {
 	return store.Sync(names)
 }
 
+// Discard removes versions of files that have stayed in the folder after all. A restore would take
+// those files for replaced. After an error, the versions stay until Prune removes them.
+func (s *Store) Discard(ids ...string) {
+	if store, err := s.open(); err == nil {
+		defer store.Close()
+		for _, id := range ids {
+			_ = store.Remove(id)
+		}
+	}
+}
+
 // Read opens the data of a version.
 func (s *Store) Read(id string) (*os.File, error) {
 	store, err := s.open()
