@@ -5,6 +5,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -13,24 +14,26 @@ import (
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
-// mountedAfter is longer than a system call that is under way keeps a file.
+// mountedAfter is how long a file must stay in use to count as mounted. A system call that is under
+// way uses it only for a moment.
 const mountedAfter = 2 * time.Second
 
 // mounted finds the replaced or removed files that a container has a mount of. The sandbox hides
 // other processes and their mounts. But the kernel ends the watch of a file when it frees the file,
-// so one whose watch remains is still in use.
+// so one whose watch remains is still in use. It is safe for concurrent use.
 type mounted struct {
+	mu      sync.Mutex
 	inotify int // negative: nothing is found
 	files   map[int]*keptFile
 	buffer  [4 << 10]byte
 }
 
-// keptFile has no name and had no writer, and the kernel has not freed it yet.
+// keptFile is a file without a name that the kernel has not freed yet.
 type keptFile struct {
 	name    cluster.FilePath
 	since   time.Time
-	wasOpen bool // a reader may keep it instead of a mount
-	written bool // only a mount lets a program open it again
+	wasOpen bool // a program had it open, so it may have no mount
+	written bool // proves a mount, because nothing else lets a program open it again
 }
 
 func (m *mounted) open() {
@@ -39,6 +42,8 @@ func (m *mounted) open() {
 }
 
 func (m *mounted) close() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	unix.Close(m.inotify)
 	m.inotify = -1
 }
@@ -46,12 +51,18 @@ func (m *mounted) close() {
 // closeAndWatch closes a file that has no writer, and watches it if it has no name either.
 func (m *mounted) closeAndWatch(file *os.File, name cluster.FilePath) {
 	if tree.IsUnlinked(file) {
-		if wd, err := unix.InotifyAddWatch(m.inotify, fmt.Sprintf("/proc/self/fd/%d", file.Fd()), unix.IN_MODIFY); err == nil {
-			m.files[wd] = &keptFile{name: name, since: time.Now(), wasOpen: !tree.IsOnlyOpenHere(file)}
-		}
+		m.watch(file, &keptFile{name: name, since: time.Now(), wasOpen: !tree.IsOnlyOpenHere(file)})
 	}
-	file.Close()
-	m.drain()
+	file.Close() // waits for the disk, so a lock here would block the report
+}
+
+func (m *mounted) watch(file *os.File, kept *keptFile) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.drain() // or the queue could overflow between two reports
+	if wd, err := unix.InotifyAddWatch(m.inotify, fmt.Sprintf("/proc/self/fd/%d", file.Fd()), unix.IN_MODIFY); err == nil {
+		m.files[wd] = kept
+	}
 }
 
 func (m *mounted) drain() {
@@ -66,6 +77,8 @@ func (m *mounted) drain() {
 
 // problem describes the oldest mount. With onlyWritten, it leaves out those that have lost no write.
 func (m *mounted) problem(onlyWritten bool) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	m.drain()
 	for _, wd := range slices.Sorted(maps.Keys(m.files)) {
 		if f := m.files[wd]; f.written || !onlyWritten && !f.wasOpen && time.Since(f.since) > mountedAfter {

@@ -47,14 +47,15 @@ func (f *folder) unlink(root *tree.Dir, name string, do func() error) error {
 
 // add takes over the descriptor.
 func (u *unlinked) add(f unlinkedFile) {
+	if !tree.HasLostWriter(f.File) {
+		u.mounted.closeAndWatch(f.File, f.name)
+		return
+	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	switch {
-	case !tree.HasLostWriter(f.File):
-		u.mounted.closeAndWatch(f.File, f.name)
-	case len(u.files) < maxUnlinked:
+	if len(u.files) < maxUnlinked {
 		u.files = append(u.files, f)
-	default:
+	} else {
 		f.Close()
 	}
 }

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 )
@@ -133,6 +135,15 @@ func TestAMergeLeavesAFileThatIsOpenForWriting(t *testing.T) {
 	}
 }
 
+func (s *testNode) mountFile(t *testing.T, name string) (mounted string) {
+	t.Helper()
+	mounted = filepath.Join(t.TempDir(), name)
+	must(t, os.WriteFile(mounted, nil, 0o644))
+	must(t, syscall.Mount(s.path(name), mounted, "", syscall.MS_BIND, ""))
+	t.Cleanup(func() { _ = syscall.Unmount(mounted, syscall.MNT_DETACH) })
+	return mounted
+}
+
 // A container that runs on all nodes mounts one file, and opens it for each write.
 func TestAMountOfAReplacedFileIsReported(t *testing.T) {
 	if !isRoot(t) {
@@ -143,10 +154,7 @@ func TestAMountOfAReplacedFileIsReported(t *testing.T) {
 			st, a, b := pair(t)
 			a.write("state.json", "1")
 			a.sendTo(b)
-			mounted := filepath.Join(t.TempDir(), "state.json")
-			must(t, os.WriteFile(mounted, nil, 0o644))
-			must(t, syscall.Mount(b.path("state.json"), mounted, "", syscall.MS_BIND, ""))
-			t.Cleanup(func() { _ = syscall.Unmount(mounted, syscall.MNT_DETACH) })
+			mounted := b.mountFile(t, "state.json")
 			var open *os.File
 			if flag >= 0 {
 				var err error
@@ -249,4 +257,33 @@ func TestAFileThatAMergeHasLeftCanBeRestored(t *testing.T) {
 	if got := cluster.VersionsToRestore(append(onA, onB...), "/data/volume", at); len(got) != 1 || got[0].Size != int64(len("old")) {
 		t.Errorf("a restore takes the versions %v, want the content from before the damage", got)
 	}
+}
+
+// The last close of a file without a name frees its blocks. That waits for the disk.
+func TestAHungDiskUnderAReplacedFileBlocksNoReport(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	dir := t.TempDir()
+	below, disk := filepath.Join(dir, "below"), filepath.Join(dir, "disk")
+	mountExt4(t, filepath.Join(dir, "image"), below)
+	mountExt4(t, filepath.Join(below, "image"), disk)
+	name := filepath.Join(disk, "old")
+	must(t, os.WriteFile(name, []byte("old"), 0o644))
+	file, err := os.Open(name)
+	must(t, errors.Join(err, os.Remove(name)))
+	var u unlinked
+	u.mounted.open()
+	defer u.close()
+	var running sync.WaitGroup
+	defer running.Wait()
+	mustRun(t, "fsfreeze", "--freeze", below)
+	defer mustRun(t, "fsfreeze", "--unfreeze", below)
+	must(t, unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE)) // starts a write that hangs
+
+	running.Go(func() { u.add(unlinkedFile{File: file}) })
+	eventually(t, "the close has begun", func() bool { _, err := file.Stat(); return err != nil })
+	var reported atomic.Bool
+	running.Go(func() { reported.Store(u.problem(false) == nil) })
+	eventually(t, "the report returns without a problem", reported.Load)
 }
