@@ -33,7 +33,7 @@ type keptFile struct {
 	name    cluster.FilePath
 	since   time.Time
 	wasOpen bool // a program had it open, so it may have no mount
-	written bool // proves a mount, because nothing else lets a program open it again
+	written bool // a write through a mount is lost; nothing else lets a program open it again
 }
 
 func (m *mounted) open() {
@@ -49,9 +49,11 @@ func (m *mounted) close() {
 }
 
 // closeAndWatch closes a file that has no writer, and watches it if it has no name either.
-func (m *mounted) closeAndWatch(file *os.File, name cluster.FilePath) {
+// lostWrite says that its former writer has lost a write.
+func (m *mounted) closeAndWatch(file *os.File, name cluster.FilePath, lostWrite bool) {
 	if tree.IsUnlinked(file) {
-		m.watch(file, &keptFile{name: name, since: time.Now(), wasOpen: !tree.IsOnlyOpenHere(file)})
+		isOpen := !tree.IsOnlyOpenHere(file)
+		m.watch(file, &keptFile{name: name, since: time.Now(), wasOpen: isOpen, written: lostWrite && !isOpen})
 	}
 	file.Close() // waits for the disk, so a lock here would block the report
 }

@@ -48,7 +48,7 @@ func (f *folder) unlink(root *tree.Dir, name string, do func() error) error {
 // add takes over the descriptor.
 func (u *unlinked) add(f unlinkedFile) {
 	if !tree.HasLostWriter(f.File) {
-		u.mounted.closeAndWatch(f.File, f.name)
+		u.mounted.closeAndWatch(f.File, f.name, false)
 		return
 	}
 	u.mu.Lock()
@@ -79,7 +79,7 @@ func (u *unlinked) problem(onlyWritten bool) error {
 		if tree.HasLostWriter(f.File) {
 			return false
 		}
-		u.mounted.closeAndWatch(f.File, f.name)
+		u.mounted.closeAndWatch(f.File, f.name, f.wasWritten())
 		return true
 	})
 	for _, f := range u.files {

@@ -287,3 +287,24 @@ func TestAHungDiskUnderAReplacedFileBlocksNoReport(t *testing.T) {
 	running.Go(func() { reported.Store(u.problem(false) == nil) })
 	eventually(t, "the report returns without a problem", reported.Load)
 }
+
+// The wait comes after the program has closed the file.
+func TestAWriteThroughAMountFailsWaitsAfterTheClose(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	st, a, b := pair(t)
+	a.write("state.json", "1")
+	a.sendTo(b)
+	open, err := os.OpenFile(b.mountFile(t, "state.json"), os.O_WRONLY, 0)
+	must(t, err)
+	a.write("state.json", "2")
+	a.sendTo(b)
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	_, err = open.WriteString("lost")
+	must(t, errors.Join(err, open.Close()))
+	if err := b.engine.Wait(t.Context(), cluster.FilesWait{Count: 1, Strict: true}); err == nil {
+		t.Error("the wait after a lost write succeeds")
+	}
+}
