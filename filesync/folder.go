@@ -141,6 +141,9 @@ func (f *folder) applyRole() (active string) {
 		}
 		r.SetAlone(role.alone)
 		r.SetActive(active)
+		if !elected { // a standby replaces even open files
+			r.ForgetOpen()
+		}
 		r.SetMinorities(currentMinority(term, r.IsActive()), term.Lost)
 	})
 	if active == f.engine.opts.Name {

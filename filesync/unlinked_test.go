@@ -308,3 +308,26 @@ func TestAWriteThroughAMountFailsWaitsAfterTheClose(t *testing.T) {
 		t.Error("the wait after a lost write succeeds")
 	}
 }
+
+// The minority's other manager has taken over, and waits for this node. Consul is still away.
+func TestAFormerMinorityTakesTheFileThatItHasLeft(t *testing.T) {
+	_, a, b := pair(t)
+	a.write("volume", "old")
+	a.sendTo(b)
+	b.stop()
+	a.write("volume", "old late")
+	a.sendTo()
+	var term atomic.Value
+	term.Store(servingMinority)
+	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+	volume := b.openLog("volume")
+	b.run()
+	eventually(t, "b leaves the file", func() (leaves bool) {
+		b.engine.folders[0].with(func(r *replica.Replica) { leaves = r.Decide("volume").Action == replica.Later })
+		return leaves
+	})
+
+	must(t, volume.Close())
+	term.Store(awaitingHeal)
+	has(t, "volume", "old late", b)
+}

@@ -121,9 +121,12 @@ func (r *Replica) NoteUnsent(peer, name string) {
 }
 
 // NoteOpen records that a step has found its file open for writing. The program builds on this
-// node's version, so a later one conflicts with it. While no active node is known, that one waits.
-// This holds until the file has a new version, a peer comes or goes, or the active node changes.
+// node's version, so a later version conflicts with it, or waits while no active node is known. The
+// note lasts until the file has a new version, a peer comes or goes, or the active node changes.
 func (r *Replica) NoteOpen(name string) { r.open.put(name, true) }
+
+// ForgetOpen undoes NoteOpen for all files.
+func (r *Replica) ForgetOpen() { clear(r.open) }
 
 func (r *Replica) hasNotSent(p *Peer, name string) bool {
 	_, failed := r.unsent[name][p.Name]
