@@ -309,25 +309,31 @@ func TestAWriteThroughAMountFailsWaitsAfterTheClose(t *testing.T) {
 	}
 }
 
-// The minority's other manager has taken over, and waits for this node. Consul is still away.
+// The data of a removed file may have moved to the open one, so the removal waits too. Both arrive
+// when the node stops serving, although it still knows no active node.
 func TestAFormerMinorityTakesTheFileThatItHasLeft(t *testing.T) {
 	_, a, b := pair(t)
 	a.write("volume", "old")
+	a.write("part", "late")
 	a.sendTo(b)
 	b.stop()
 	a.write("volume", "old late")
+	must(t, os.Remove(a.path("part")))
 	a.sendTo()
 	var term atomic.Value
 	term.Store(servingMinority)
 	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
 	volume := b.openLog("volume")
 	b.run()
-	eventually(t, "b leaves the file", func() (leaves bool) {
-		b.engine.folders[0].with(func(r *replica.Replica) { leaves = r.Decide("volume").Action == replica.Later })
+	eventually(t, "b leaves both files", func() (leaves bool) {
+		b.engine.folders[0].with(func(r *replica.Replica) {
+			leaves = r.Decide("volume").Action == replica.Later && r.Decide("part").Action == replica.Later
+		})
 		return leaves
 	})
 
 	must(t, volume.Close())
 	term.Store(awaitingHeal)
 	has(t, "volume", "old late", b)
+	eventually(t, "b takes the removal", func() bool { return len(b.contents()) == 1 })
 }

@@ -128,6 +128,12 @@ func (r *Replica) NoteOpen(name string) { r.open.put(name, true) }
 // ForgetOpen undoes NoteOpen for all files.
 func (r *Replica) ForgetOpen() { clear(r.open) }
 
+// waitsForWriter reports whether a later version of a file waits because of NoteOpen.
+func (r *Replica) waitsForWriter(name string) bool {
+	_, isOpen := r.open[name]
+	return isOpen && r.active == ""
+}
+
 func (r *Replica) hasNotSent(p *Peer, name string) bool {
 	_, failed := r.unsent[name][p.Name]
 	return failed
@@ -155,9 +161,8 @@ func (r *Replica) wants(mine, theirs *Entry) bool {
 func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 	var step Step
 	active := r.Peer(r.active)
-	_, isOpen := r.open[name]
 	switch o, ok := r.bestOffer(name); {
-	case ok && isOpen && r.active == "":
+	case ok && r.waitsForWriter(name):
 		return Step{Action: Later}
 	case ok:
 		step = take(Follow, mine, o)

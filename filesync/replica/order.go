@@ -101,7 +101,7 @@ func (r *Replica) isTooEarly(s Step) bool {
 }
 
 func (r *Replica) delaysRemovals(name string, m missing) bool {
-	return !m.withdrawn.IsZero() || r.isFetchable(name)
+	return !m.withdrawn.IsZero() || r.waitsForWriter(name) || r.isFetchable(name)
 }
 
 // mayOvertake reports whether the peer's removals may be taken before files that were written
