@@ -140,7 +140,7 @@ func (d *dispatcher) work(ctx context.Context, job queue.Delivery) jobs.Step {
 // start records a new attempt, starts it, and follows it to its end.
 func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared config.Job, record queue.Record) error {
 	if jobs.MustWait(*d.view.Load(), time.Now(), *d.lease.until.Load(), d.lease.former) {
-		return errors.New("new attempts are held")
+		return errors.New("new attempts must wait")
 	}
 	f := &follower{dispatcher: d, job: job, have: jobs.Follow{Progress: record.Progress.Checksum()}}
 	var err error

@@ -59,7 +59,7 @@ func (s Switch) Arm(until time.Time) error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("hold the switch: %w", err)
+		return fmt.Errorf("arm the switch: %w", err)
 	}
 	return nil
 }

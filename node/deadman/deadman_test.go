@@ -36,7 +36,7 @@ func newSwitch(t *testing.T) deadman.Switch {
 	return deadman.Switch(filepath.Join(t.TempDir(), "switch"))
 }
 
-func TestActsWhenNotHeldAgain(t *testing.T) {
+func TestActsWhenNotArmedAgain(t *testing.T) {
 	s := newSwitch(t)
 	began := time.Now()
 	until := began.Add(200 * time.Millisecond)
@@ -54,7 +54,7 @@ func TestActsWhenNotHeldAgain(t *testing.T) {
 	quiet(t, calls)
 }
 
-func TestDoesNotActWhileHeldOrReleased(t *testing.T) {
+func TestDoesNotActBeforeTheDeadlineOrWhenDisarmed(t *testing.T) {
 	s := newSwitch(t)
 	calls := watched(t, s, 0, 0)
 	for range 20 {
