@@ -43,6 +43,7 @@ func TestHosts(t *testing.T) {
 	h.checkLeastPrivilege("beta")
 	h.checkSuperuserConfined("beta")
 	h.checkMonitor()
+	h.checkMountedFile()
 
 	h.allGoDown() // which leaves the processors to TestRedmine
 	busy.Lock()
@@ -171,6 +172,20 @@ echo long-enough-password | sudo understudy users set bea --role operator --ask-
 	h.waitForOutput("alpha", remote(`"postgres", "set", "--dry-run", "shared_buffers=200MB"`), "Nothing was changed")
 	h.waitForOutput("alpha", remote(`"doctor"`), "this host's daemons run")
 	h.waitForOutput("gamma", "sudo understudy doctor", "ok        Consul, consul-watcher, check-runner and the monitor run on every node")
+}
+
+// checkMountedFile checks that file-sync, in its sandbox, notices a standby's mount of a replaced file.
+func (h *testCluster) checkMountedFile() {
+	h.t.Helper()
+	const file = "/var/lib/notes/files/mounted"
+	s := h.healthy()
+	standby := s.Standbys()[0]
+	h.script(s.Active, "echo old | sudo tee "+file+"; sudo understudy files wait --standbys 2")
+	h.script(standby, "sudo systemd-run --unit container --service-type exec --property BindPaths="+file+":/etc/issue sleep infinity")
+	h.script(s.Active, "sudo rm "+file)
+	h.waitForOutput(standby, "sudo understudy files status", `has a mount of "`+file)
+	h.script(standby, "sudo systemctl stop container")
+	h.healthy()
 }
 
 // checkLeastPrivilege checks which users the daemons run as, and what those users are denied.
