@@ -109,7 +109,7 @@ func steadyState(o Observation) ([]Action, string) {
 	case o.State == Rejoining:
 		return []Action{StopLeaderUnits}, "waiting for an active node to rewind or clone from"
 	case o.NeedsRestart && !o.Paused:
-		return []Action{Fence, StartPostgres}, "restarting PostgreSQL, for an upgrade, a missing socket or a limit that is too low"
+		return []Action{Fence, StartPostgres}, "restarting PostgreSQL, for an upgrade, a missing socket, failing logins or a limit that is too low"
 	}
 	do := []Action{StopLeaderUnits, StartAlwaysUnits}
 	mayStart := o.Complete == Yes && (!o.Paused || o.State != Standby)

@@ -60,6 +60,8 @@ type Database struct {
 	StartupFiles uint32
 	// LowLimit names a setting that is too low for replay or for a promotion. A restart raises it.
 	LowLimit string
+	// NoLogins is set if it has stopped admitting new sessions. It then answers no election.
+	NoLogins bool
 	// Ahead is how far the upstream's clock is ahead of this node's, or nil if that is unknown.
 	Ahead *time.Duration
 }
@@ -73,6 +75,8 @@ func (db Database) RestartReason() string {
 		return "its PostgreSQL must restart after an upgrade"
 	case db.NoSocket:
 		return "its PostgreSQL must restart to listen on understudy's socket and the node's address"
+	case db.NoLogins:
+		return "its PostgreSQL must restart, because it admits no new session"
 	}
 	return ""
 }

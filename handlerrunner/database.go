@@ -75,6 +75,9 @@ func (d *localDatabase) observe(ctx context.Context) cluster.Database {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if why := db.RestartReason(); why != "" && why != d.last.RestartReason() {
+		d.Log.Warn("this node cannot be active", "reason", why)
+	}
 	if db.SystemID == "" && db.Complete != cluster.No { // otherwise the directory may be gone
 		db.SystemID = d.last.SystemID
 	}

@@ -36,6 +36,32 @@ func TestFrozenPostmasterFailsTheCheck(t *testing.T) {
 	must(t, wait.Retry(ctx, 50*time.Millisecond, func() error { return a.Monitor.Query(ctx) }))
 }
 
+// Such a standby still confirms commits, so elections need its answer.
+func TestStandbyThatStopsLoginsMustRestart(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	must(t, a.Setup.EnsureRoles(ctx))
+	a.prepare(t)
+	a.boot(t)
+	pgrepl.LogInEvery(a.Monitor, 200*time.Millisecond)
+	mustRestart := func() (bool, error) {
+		o := a.Monitor.Observe(ctx)
+		o.PID = a.Data.ServerPID()
+		return a.Monitor.HasStoppedLogins(o), nil
+	}
+	if yes, _ := mustRestart(); yes {
+		t.Error("a healthy standby must restart")
+	}
+	must(t, syscall.Kill(a.PID(), syscall.SIGSTOP))
+	must(t, wait.Until(ctx, 50*time.Millisecond, mustRestart))
+	a.Kill(t)
+	a.boot(t)
+	if yes, _ := mustRestart(); yes {
+		t.Error("the next server must restart too")
+	}
+}
+
 // A failover does not cure a lock on a catalog: the standbys have replayed it, and would keep it.
 func TestLockedCatalogPassesTheCheck(t *testing.T) {
 	t.Parallel()

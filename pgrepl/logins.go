@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 )
 
@@ -71,6 +72,23 @@ func (w *loginWatch) forget() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.failures = 0
+}
+
+// HasStoppedLogins reports whether a standby admits no new session any more, as when systemd-logind
+// has removed its shared memory. It still confirms commits, but answers no election. Call it with
+// each observation, including PID.
+//
+// It judges only a postmaster that has once answered as a standby. So a fault that a restart does
+// not cure causes only one restart.
+func (m *Monitor) HasStoppedLogins(o Observation) bool {
+	pid := int64(o.PID)
+	switch {
+	case o.Primary == cluster.Yes: // Query fails there
+		m.standbyPID.Store(0)
+	case o.Primary == cluster.No && m.standbyPID.Swap(pid) != pid:
+		m.logins.forget()
+	}
+	return pid != 0 && pid == m.standbyPID.Load() && m.logins.check(m.sessions, m.LoginsWait) != nil
 }
 
 // LoginsWait reports whether a login over the local socket waits for a lock, which can only be one

@@ -30,9 +30,10 @@ type Monitor struct {
 	data     *DataDir
 	access   *Access
 
-	logins    loginWatch
-	replaying atomic.Pointer[stream]       // last stream whose timeline replay had reached
-	receiver  atomic.Pointer[seenReceiver] // of a server that starts
+	logins     loginWatch
+	standbyPID atomic.Int64                 // the postmaster that last answered as a standby; see HasStoppedLogins
+	replaying  atomic.Pointer[stream]       // last stream whose timeline replay had reached
+	receiver   atomic.Pointer[seenReceiver] // of a server that starts
 }
 
 // Observe returns the server's current state, usually in one round trip on a pooled session. It

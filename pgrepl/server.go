@@ -209,6 +209,7 @@ type Observation struct {
 	PID      int         `json:"pid"`                 // DataDir.ServerPID; set by postgres-helper
 	Upgraded bool        `json:"upgraded,omitempty"`  // IsUpgraded(PID); set by postgres-helper
 	NoSocket bool        `json:"no_socket,omitempty"` // Monitor.LacksSocket or MissedAddress; set by postgres-helper
+	NoLogins bool        `json:"no_logins,omitempty"` // Monitor.HasStoppedLogins; set by postgres-helper
 
 	// Position is the durable end of WAL. On a primary it is the flush position. On a standby it is
 	// the later of the flush and the replay position, on the timeline of the last replayed record.

@@ -91,7 +91,7 @@ func (s *Server) verbs() map[string]verb {
 			pg.Data.FinishShutdown()
 			o := pg.Monitor.Observe(ctx)
 			o.Complete, o.PID = cluster.TriOf(pg.Data.Complete()), pg.Data.ServerPID()
-			o.Upgraded = pgrepl.IsUpgraded(o.PID)
+			o.Upgraded, o.NoLogins = pgrepl.IsUpgraded(o.PID), pg.Monitor.HasStoppedLogins(o)
 			o.NoSocket = o.State == pgrepl.StateDown && o.PID != 0 && pg.Monitor.LacksSocket(ctx) ||
 				o.State == pgrepl.StateUp && pg.Monitor.MissedAddress(ctx)
 			if o.SystemID == "" { // another database has no role for us, so it never answers
