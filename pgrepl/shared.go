@@ -31,6 +31,7 @@ func sharedLine(name, value string) string { return name + " = " + confQuote(val
 // to run code as PostgreSQL, to break replication, or to change what queries mean.
 var (
 	sharedGroups = []string{"Resource Usage", "Query Tuning", "Autovacuum", "Lock Management", "Statistics",
+		"Vacuuming / Automatic Vacuuming", "Vacuuming / Cost-Based Vacuum Delay", // their names since PostgreSQL 18
 		"Write-Ahead Log / Checkpoints", "Reporting and Logging / What to Log", "Reporting and Logging / When to Log"}
 	sharedNames = []string{"max_connections", "max_wal_senders", "wal_buffers", "wal_compression", "wal_keep_size",
 		"max_slot_wal_keep_size", "hot_standby_feedback", "statement_timeout", "lock_timeout", "idle_session_timeout",
