@@ -41,6 +41,15 @@ func (s *sessions) connect(ctx context.Context) (*pgx.Conn, error) {
 	return s.connectTo(ctx, s.cfg.SocketDir, "postgres")
 }
 
+// connectEvenIfFull is like connect, but opens a spare session if clients use all connections.
+func (s *sessions) connectEvenIfFull(ctx context.Context) (*pgx.Conn, error) {
+	c, err := s.connect(ctx)
+	if isFull(err) {
+		return s.connectSpare(ctx)
+	}
+	return c, err
+}
+
 // connectTo is like connect, for a given socket folder and database.
 func (s *sessions) connectTo(ctx context.Context, dir, database string) (*pgx.Conn, error) {
 	return s.dial(ctx, dir, database, map[string]string{"synchronous_commit": "local"})

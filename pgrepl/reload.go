@@ -142,10 +142,7 @@ func (s *Settings) waitApplied(ctx context.Context, p *pending) error {
 		return nil
 	}
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
-		c, err := s.sessions.connect(ctx)
-		if isFull(err) {
-			c, err = s.sessions.connectSpare(ctx)
-		}
+		c, err := s.sessions.connectEvenIfFull(ctx)
 		if err != nil {
 			return false, err
 		}

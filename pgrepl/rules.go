@@ -240,7 +240,8 @@ func (a *Access) writeRules(open bool, rules operatorRules) error {
 	return errors.Join(a.writeIdent(rules), a.user.refreshFile(a.cfg.own("pg_hba.conf"), a.cfg.hba(open, string(rules.HBA)), 0o640))
 }
 
-// findError returns the first error in our files, with its place in the operator's.
+// findError returns the first error in our files, with its place in the operator's. It uses a new
+// session, because PostgreSQL 15 never frees the regular expressions in pg_ident_file_mappings.
 func (a *Access) findError(ctx context.Context, from originals) (problem string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second) // denying clients waits for this
 	defer cancel()
@@ -248,11 +249,16 @@ func (a *Access) findError(ctx context.Context, from originals) (problem string,
 	if err != nil {
 		return "", err
 	}
-	err = a.sessions.row(ctx, `select coalesce(min(format('PostgreSQL rejects line %s of %s: %s', line, file, error)), '') from (
+	c, err := a.sessions.connectEvenIfFull(ctx)
+	if err != nil {
+		return "", err
+	}
+	defer discard(c)
+	err = c.QueryRow(ctx, `select coalesce(min(format('PostgreSQL rejects line %s of %s: %s', line, file, error)), '') from (
 			select line_number - $1, $2::text, error from pg_hba_file_rules union all
 			select line_number - $3, $4::text, error from pg_ident_file_mappings
 		) e(line, file, error) where error is not null`,
-		[]any{strings.Count(a.cfg.hba(true, ""), "\n"), from.HBA,
-			strings.Count(a.cfg.identText(strings.Fields(managers), ""), "\n"), from.Ident}, &problem)
+		strings.Count(a.cfg.hba(true, ""), "\n"), from.HBA,
+		strings.Count(a.cfg.identText(strings.Fields(managers), ""), "\n"), from.Ident).Scan(&problem)
 	return problem, err
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
@@ -53,6 +54,27 @@ func TestRulesThatBecomeInvalid(t *testing.T) {
 		must(t, a.Access.AllowClients(ctx, true))
 		must(t, os.WriteFile(hba, []byte(rules), 0o644))
 	})
+}
+
+// The rules are checked every 10 s, and a pooled session lives as long as the server.
+func TestCheckOfRulesLeaksNoMemory(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	memory := func() (kB int) {
+		must(t, pgrepl.Row(ctx, a.Server, `select substring(pg_read_file('/proc/self/status') from 'RssAnon:\s*(\d+)')::int`, &kB))
+		return kB
+	}
+	before := memory()
+	for i := range 3 {
+		maps := strings.Repeat(`kerberos /^(.*)@EXAMPLE\.COM$ \1`+"\n", 200+i)
+		must(t, os.WriteFile(filepath.Join(filepath.Dir(a.Instance.ConfigFile), "pg_ident.conf"), []byte(maps), 0o644))
+		_, err := a.Access.RefreshRules(ctx)
+		must(t, err)
+	}
+	if grown := memory() - before; grown > 4000 {
+		t.Errorf("the pooled session has grown by %d kB", grown)
+	}
 }
 
 // PostgreSQL itself rejects a pg_hba.conf that is missing or has no rule. Our own rules hide that.
