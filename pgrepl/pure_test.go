@@ -75,7 +75,7 @@ func TestParameters(t *testing.T) {
 func TestSharedNamesOfVersion18(t *testing.T) {
 	const known = "autovacuum_naptime\tsighup\tVacuuming / Automatic Vacuuming\tINTEGER\t60\n" +
 		"vacuum_cost_limit\tuser\tVacuuming / Cost-Based Vacuum Delay\tINTEGER\t200\n"
-	if err := checkSharedNames(known, cluster.Options{"autovacuum_naptime": "30", "vacuum_cost_limit": "400"}); err != nil {
+	if err := checkSharedNames(known, cluster.PostgresSettings{"autovacuum_naptime": "30", "vacuum_cost_limit": "400"}); err != nil {
 		t.Error(err)
 	}
 }
