@@ -35,7 +35,7 @@ func startPrivate(ctx context.Context, data *DataDir, sessions *sessions) (*priv
 	if err := data.checkCopyFinished(); err != nil {
 		return nil, err
 	}
-	dir, err := os.MkdirTemp("", privatePrefix)
+	dir, err := os.MkdirTemp(data.user.tempDir(), privatePrefix)
 	if err != nil {
 		return nil, fmt.Errorf("create folder: %w", err)
 	}

@@ -52,12 +52,22 @@ func (s *Server) NewScratch(dir string, size int64) (*Scratch, error) {
 		return nil, err
 	}
 	c := s.Config
-	if c.SocketDir, err = os.MkdirTemp("", "understudy-scratch-"); err != nil {
+	if c.SocketDir, err = os.MkdirTemp(user.tempDir(), "understudy-scratch-"); err != nil {
 		return nil, err
 	}
 	c.DataDir, c.ConfigFile = dir, filepath.Join(c.SocketDir, "postgresql.conf")
 	scratch := &Scratch{assemble(c, user), s, user}
 	return scratch, errors.Join(user.Own(c.SocketDir), scratch.writeConf(c.SocketDir, ""))
+}
+
+// tempDir returns a directory for temporary files that PostgreSQL's user can enter. The TMPDIR of
+// an operator's command may be closed to that user, as with libpam-tmpdir.
+func (u *systemUser) tempDir() string {
+	dir := os.TempDir()
+	if u.Do(func() error { _, err := os.Stat(dir + "/."); return err }) != nil {
+		return "/tmp"
+	}
+	return dir
 }
 
 // RemoveScratch deletes a scratch directory, also that of a killed process.

@@ -244,6 +244,17 @@ CREATE TABLE public."no identifier" AS SELECT 21;
 	must(t, scratch.DumpTable(ctxOf(t), "postgres", "no identifier", io.Discard))
 }
 
+// With libpam-tmpdir, the TMPDIR of an operator's command is closed to PostgreSQL's user.
+func TestScratchAvoidsAClosedTMPDIR(t *testing.T) {
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.169")
+	closed := filepath.Join(pgtest.Dir(t), "closed")
+	must(t, os.Mkdir(closed, 0))
+	t.Setenv("TMPDIR", closed)
+	scratch, err := n.NewScratch(n.Instance.DataDir+".loaded", 0)
+	must(t, err)
+	scratch.Close()
+}
+
 // A backup may lack the database postgres. A wait for it would never end.
 func TestScratchFailsWithoutTheDatabasePostgres(t *testing.T) {
 	t.Parallel()
