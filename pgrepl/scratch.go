@@ -293,7 +293,9 @@ func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.W
 	if err := s.client(ctx, command.Op{Label: "list the partitions of " + table, Out: &out, Env: env,
 		Argv: []string{"psql", "-XAt0", "--set=table=" + table},
 		In: strings.NewReader(`show server_encoding;
-			select relid from pg_catalog.pg_partition_tree(pg_catalog.to_regclass(:'table'))`)}); err != nil {
+			with recursive tree(relid) as (select pg_catalog.to_regclass(:'table')::pg_catalog.oid
+				union select inhrelid from pg_catalog.pg_inherits join tree on inhparent operator(pg_catalog.=) relid)
+			select relid::pg_catalog.regclass from tree`)}); err != nil {
 		return err
 	}
 	// The server's own encoding converts nothing either, and tells the loading database what it gets.

@@ -236,11 +236,18 @@ CREATE TABLE old."Ā*.""
 x" PARTITION OF public.rest DEFAULT;
 INSERT INTO public.t VALUES (1), (11);
 CREATE TABLE public."no identifier" AS SELECT 21;
+CREATE DATABASE inherited;
+\connect inherited
+CREATE TABLE public.t (n int);
+CREATE TABLE public.child () INHERITS (public.t);
+CREATE TABLE public.grandchild () INHERITS (public.child);
+INSERT INTO public.grandchild VALUES (31);
 `
 	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.172")
 	scratch := n.load(t, pgrepl.Locale{Encoding: "UTF8", Collate: "C", CType: "C"}, strings.NewReader(dump))
 	wantRow(t, scratch, "postgres", "1")
 	wantRow(t, scratch, "postgres", "11")
+	wantRow(t, scratch, "inherited", "31")
 	must(t, scratch.DumpTable(ctxOf(t), "postgres", "no identifier", io.Discard))
 }
 
