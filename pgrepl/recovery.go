@@ -40,6 +40,8 @@ type Recovered struct {
 	// MissingLocales names the locales of databases that this host lacks. PostgreSQL refuses every
 	// session in such a database.
 	MissingLocales []string
+
+	Subscriptions []string // each as "NAME in DATABASE"
 }
 
 var (
@@ -124,6 +126,7 @@ func (s *Scratch) recoverTo(ctx context.Context, r Recovery, last wal.LSN, next 
 			var again Recovered
 			again, err = s.promoteAt(ctx, r, setting{"recovery_target_lsn", got.End.String()})
 			got.LacksRole, got.LastXID, got.HalfDropped, got.MissingLocales = again.LacksRole, again.LastXID, again.HalfDropped, again.MissingLocales
+			got.Subscriptions = again.Subscriptions
 		}
 		return err
 	})
@@ -166,20 +169,22 @@ func (s *Scratch) fork(ctx context.Context, r Recovery, next wal.Timeline, promo
 	return errors.Join(s.user.remove(placeholders...), s.trimHistory(ctx, max(next, r.Timeline+1)))
 }
 
-// afterRecoverySQL returns Recovered's LastXID and HalfDropped. Since version 15.4, DROP DATABASE
-// first sets the connection limit to -2. Before that, only the missing directory shows it.
+// afterRecoverySQL returns Recovered's LastXID, HalfDropped and Subscriptions. Since version 15.4,
+// DROP DATABASE first sets the connection limit to -2. Before that, only the missing directory
+// shows it.
 const afterRecoverySQL = `select coalesce((pg_last_committed_xact()).xid::text::bigint, 0), array(
 	select datname::text from pg_database d join pg_tablespace t on t.oid = dattablespace
-	where datconnlimit = -2 or spcname = 'pg_default' and (pg_stat_file('base/' || d.oid, true)).isdir is null order by 1)`
+	where datconnlimit = -2 or spcname = 'pg_default' and (pg_stat_file('base/' || d.oid, true)).isdir is null order by 1), array(
+	select format('%I in %I', subname, datname) from pg_subscription join pg_database d on d.oid = subdbid order by 1)`
 
 // promoteAt recovers to a target, and promotes the server there.
 func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target ...setting) (Recovered, error) {
 	var xid uint32
 	var lacksRole bool
-	var halfDropped, missingLocales []string
+	var halfDropped, missingLocales, subscriptions []string
 	// Without hot_standby, the server accepts sessions only after its promotion.
 	got, err := s.recover(ctx, r, append([]setting{{"hot_standby", "off"}, {"recovery_target_action", "promote"}}, target...), func() error {
-		err := s.sessions.row(ctx, afterRecoverySQL, nil, &xid, &halfDropped)
+		err := s.sessions.row(ctx, afterRecoverySQL, nil, &xid, &halfDropped, &subscriptions)
 		if lacksRole = hasNoRole(err); lacksRole {
 			return nil // no cluster ran at that time
 		}
@@ -189,6 +194,7 @@ func (s *Scratch) promoteAt(ctx context.Context, r Recovery, target ...setting) 
 		return err
 	})
 	got.LacksRole, got.LastXID, got.HalfDropped, got.MissingLocales = lacksRole, xid, halfDropped, missingLocales
+	got.Subscriptions = subscriptions
 	return got, err
 }
 

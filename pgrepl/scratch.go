@@ -283,7 +283,15 @@ func (s *Scratch) client(ctx context.Context, op command.Op, settings ...setting
 	})
 }
 
-// DumpTable writes the definition and the rows of a table and its partitions as SQL.
+// DisableSubscriptions disables those of all databases. ALTER SUBSCRIPTION would need a session in
+// each, which could run its owner's code.
+func (s *Scratch) DisableSubscriptions(ctx context.Context) error {
+	return s.client(ctx, command.Op{Label: "disable the subscriptions", Env: pinned.Env(),
+		Argv: []string{"psql", "-Xq", "--dbname=postgres", "--command=update pg_subscription set subenabled = false"}})
+}
+
+// DumpTable writes the definition and the rows of a table as SQL. It includes the partitions, and
+// the tables that inherit from it.
 func (s *Scratch) DumpTable(ctx context.Context, database, table string, to io.Writer) error {
 	// pg_dump uses the database's search_path only to find a table whose name has no schema.
 	env := append(pinned.Env("search_path"), "PGDATABASE="+database)

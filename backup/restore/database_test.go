@@ -109,6 +109,28 @@ func TestRestoreInClusterCreatesTheRoles(t *testing.T) {
 	h.count(t, "pg_roles where rolname like 'understudy%' and rolcanlogin", 2)
 }
 
+// The publisher's slot does not go back, so it skips the changes that the restore has undone. A
+// host without a cluster may be a test copy, which would take changes away from production.
+func TestRestoreOfASubscription(t *testing.T) {
+	t.Parallel()
+	h := newBackedUp(t, "127.71.14.29")
+	h.execute(t, "create role understudy login superuser")
+	h.execute(t, "create subscription erp connection 'host=/nowhere' publication orders with (connect = false)")
+	h.execute(t, "alter subscription erp enable")
+	at := time.Now()
+	h.execute(t, "create table later as select 1")
+	h.archive(t)
+	must(t, h.prepare(t, at))
+	if got := h.Show.(*notes).text; !strings.Contains(got, "subscription erp in postgres") {
+		t.Errorf("got %q, want a warning", got)
+	}
+	h.count(t, "pg_subscription where subenabled", 1)
+
+	h.Registry = nil
+	must(t, h.prepare(t, at))
+	h.count(t, "pg_subscription where not subenabled", 1)
+}
+
 // onNote is a Display that calls a function for each note.
 type onNote struct {
 	notes

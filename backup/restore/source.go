@@ -148,6 +148,9 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 		return err
 	}
 	defer scratch.Close()
+	if err := p.handleSubscriptions(ctx, scratch, got.Subscriptions); err != nil {
+		return err
+	}
 	if p.Registry != nil && got.LacksRole { // on other hosts, "cluster start" creates them
 		if err := scratch.CreateRoles(ctx); err != nil {
 			return err
@@ -157,6 +160,20 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 		return nil
 	}
 	return p.checkArchived(ctx, state, got.LastCommit)
+}
+
+// handleSubscriptions warns that the publishers' slots do not go back. Without a cluster it also
+// disables the subscriptions: a test copy would take their changes away from production.
+func (p *past) handleSubscriptions(ctx context.Context, scratch *pgrepl.Scratch, names []string) error {
+	const guide = `see "If the database uses logical replication" in docs/guides/restore.md`
+	for _, name := range names {
+		p.Show.Note("warning: the subscription " + cluster.OneLine(name) + " will lack the changes that it has received since that time; " + guide)
+	}
+	if len(names) == 0 || p.Registry != nil {
+		return nil
+	}
+	p.Show.Note("warning: all subscriptions come back disabled, because another host may still use their slots")
+	return scratch.DisableSubscriptions(ctx)
 }
 
 // checkArchived is for a recovery that has run out of WAL. Either nothing was committed between
