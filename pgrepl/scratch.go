@@ -355,6 +355,15 @@ func (l Locale) defaults() []setting {
 	return []setting{{"timezone", cmp.Or(l.TimeZone, "GMT")}, {"default_text_search_config", cmp.Or(l.TextSearch, "pg_catalog.simple")}}
 }
 
+// CheckReplaceable fails if Replace could not rename the data directory.
+func (cp *Copier) CheckReplaceable() error {
+	if isMountRoot(cp.cfg.DataDir) {
+		return fmt.Errorf("the data directory %s is a mount point, so a restore cannot replace it; mount that disk above it, "+
+			`see "Move the database to another disk" in docs/guides/maintenance.md`, cp.cfg.DataDir)
+	}
+	return nil
+}
+
 // Replace makes a prepared directory the data directory, and keeps the present one under another
 // name. It calls stop to stop the server, which cannot start again until Replace succeeds. It is
 // safe to repeat after a crash at any point.

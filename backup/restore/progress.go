@@ -146,6 +146,9 @@ func (j *job) run(ctx context.Context, steps []step) (kept Kept, err error) {
 	if err := j.pg.CheckParameters(); err != nil { // before the restore stops anything
 		return kept, fmt.Errorf("%w; correct postgres.parameters in understudy.yaml", err)
 	}
+	if err := j.pg.Copier.CheckReplaceable(); err != nil {
+		return kept, err
+	}
 	if len(j.Done) == 0 {
 		j.Inherited = j.Registry == nil && j.IsStopped(ctx)
 		if err := j.save(); err != nil { // first, so that no step counts as done without its result

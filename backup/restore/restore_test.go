@@ -67,6 +67,16 @@ func TestRefusedParameterBlocksOnlyARestore(t *testing.T) {
 	}
 }
 
+// The restore could not rename it, and would find that out when it cannot be canceled.
+func TestRestoreRefusesAMountPoint(t *testing.T) {
+	h := newHost(t)
+	h.Config.Postgres.DataDir = "/proc"
+	stop := step{stepStop, func(context.Context) error { return errors.New("the restore has begun") }}
+	if _, err := (&job{Host: h}).run(t.Context(), []step{stop}); err == nil || !strings.Contains(err.Error(), "is a mount point") {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}
+
 // On a host without a cluster, a restore fails after it has replaced the database. The operator
 // tries another time, which fails early. "cluster start" must not get the mixed data.
 func TestSecondRestoreCannotCancelTheFirst(t *testing.T) {
