@@ -179,7 +179,7 @@ func (p *follower) accept(offers []cluster.ConfigSnapshot, have files) error {
 	switch {
 	case old.Pending && old.Replaces != localChange:
 		s.Replaces = old.Replaces
-	case len(have) > 0 && !have.equal(old.Files):
+	case have.hasContent() && !have.equal(old.Files):
 		s.Replaces = "this node's own content"
 	case old.Revision.ID != "" && !slices.Contains(best.Past, old.Revision.ID):
 		s.Replaces = fmt.Sprintf("%s, which %s never had", old.Revision, best.Revision.Node)

@@ -45,6 +45,11 @@ func (list files) find(name string) (cluster.ConfigFile, bool) {
 	return list[i], true
 }
 
+// hasContent reports whether the path exists, and is more than an empty folder.
+func (list files) hasContent() bool {
+	return len(list) > 1 || len(list) == 1 && list[0].Type != cluster.ConfigFolder
+}
+
 func (list files) equal(other files) bool { return slices.EqualFunc(list, other, same) }
 
 func same(a, b cluster.ConfigFile) bool {

@@ -352,3 +352,12 @@ func TestRevisionAt(t *testing.T) {
 		}
 	}
 }
+
+func TestAnEmptyFolderIsNoContentOfTheNode(t *testing.T) {
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	must(t, os.Mkdir(b.path("."), 0o755))
+	b.follow(a)
+	b.has("secret", "one")
+	b.reported("b installed revision 1 from a of /etc/app (secret)")
+}
