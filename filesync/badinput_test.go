@@ -241,6 +241,7 @@ func TestAMassRemovalIsHeld(t *testing.T) {
 	}
 	removeAll() // by mistake
 	st.recorded(t, "understudy files refuse /data")
+	st.recorded(t, `Of those, 100 were in "/data/uploads/0"`)
 	a.stop()
 	a.run()
 	inSync(t, 1, a, b)

@@ -187,10 +187,14 @@ func (e *Engine) folderStatus() (status folderStatus) {
 			status.unknownOwners = append(status.unknownOwners, r.UnknownOwners()...)
 			if r.Held() > 0 {
 				status.heldIn = append(status.heldIn, f.Name)
+				where := ""
+				if most := r.HeldIn(); most.Files > 0 {
+					where = fmt.Sprintf("Of those, %d were in %q. ", most.Files, f.fullName(most.Dir))
+				}
 				status.held = append(status.held, condition{key: "held " + f.ID, message: fmt.Sprintf(
-					"the removal of %s from %[2]s is held, and the other nodes still have them. "+
+					"the removal of %s from %[2]s is held, and the other nodes still have them. %[3]s"+
 						"'understudy files confirm %[2]s' deletes them everywhere; 'understudy files refuse %[2]s' brings them back",
-					cluster.Plural(r.Held(), "file"), f.Name)})
+					cluster.Plural(r.Held(), "file"), f.Name, where)})
 				if link := r.LinkOverRemovals(); link != "" {
 					status.held = append(status.held, condition{key: "held link " + f.ID, message: fmt.Sprintf(
 						"%q has become a symbolic link, and neither file-sync nor backups follow links. "+

@@ -31,6 +31,30 @@ type removals struct {
 	confirmed   recent    // the files within removalWindow
 	early       recent    // those that ConfirmEarly has confirmed within removalPause
 	held        int       // files that wait for an operator
+	heldIn      Place     // where most of those were
+}
+
+// Place is a directory, and the number of removed files below it.
+type Place struct {
+	Dir   string
+	Files int
+}
+
+// placeOfMost returns the deepest directory that has more than half of the files. The result is
+// zero if only the folder itself has that many.
+func placeOfMost(files set) (place Place) {
+	below := map[string]int{}
+	for name := range files {
+		for dir := parent(name); dir != "."; dir = parent(dir) {
+			below[dir]++
+		}
+	}
+	for dir, n := range below {
+		if 2*n > len(files) && len(dir) > len(place.Dir) {
+			place = Place{dir, n}
+		}
+	}
+	return place
 }
 
 // removal describes the removal of one name.
@@ -127,7 +151,7 @@ func (r *Replica) JudgeRemovals(unjudged []*Entry, now time.Time) []*Entry {
 	switch alreadyHeld := len(unmarked) < len(m.names); {
 	case len(files) > 0 && alreadyHeld,
 		len(earlier) > 0 && r.isMassRemoval(earlier, r.files+len(files)-len(earlier), now):
-		m.held = len(files)
+		m.held, m.heldIn = len(files), placeOfMost(files)
 		return unmarked
 	case len(earlier) > 0 && r.isMassRemoval(files, r.files, now):
 		m.first = first // the judgement stays due
@@ -294,6 +318,9 @@ func (r *Replica) removedFiles() (files set, renamed map[string]*Entry) {
 
 // Held returns the number of files whose removal waits for an operator.
 func (r *Replica) Held() int { return r.removals.held }
+
+// HeldIn returns where most of those files were. It is valid only during a hold.
+func (r *Replica) HeldIn() Place { return r.removals.heldIn }
 
 // ConfirmRemovals returns the entries that make the other nodes delete the removed files.
 func (r *Replica) ConfirmRemovals() []*Entry { return r.confirmExcept(nil) }

@@ -3,6 +3,7 @@ package replica
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -55,6 +56,24 @@ func TestMassRemovals(t *testing.T) {
 		}
 		if r.Held() != c.held || confirmed != removed-c.held {
 			t.Errorf("%s: %d held and %d confirmed, want %d held", name, r.Held(), confirmed, c.held)
+		}
+	}
+}
+
+func TestPlaceOfMost(t *testing.T) {
+	for names, want := range map[string]Place{
+		"a b":                     {},
+		"d/a e/a":                 {},
+		"d/a d/b e/a":             {"d", 2},
+		"d/e/a d/e/b d/f/a d/f/b": {"d", 4},
+		"d/e/a d/e/b d/a":         {"d/e", 2},
+	} {
+		files := set{}
+		for name := range strings.FieldsSeq(names) {
+			files.put(name, true)
+		}
+		if got := placeOfMost(files); got != want {
+			t.Errorf("%s: got %v, want %v", names, got, want)
 		}
 	}
 }
