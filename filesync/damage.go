@@ -55,7 +55,7 @@ func (f *folder) readForPeer(name string, r *protocol.Request) ([]byte, error) {
 
 // hasBlock reports whether a request is for this version of a file.
 func hasBlock(e *replica.Entry, r *protocol.Request) bool {
-	return e.Kind == replica.File && slices.ContainsFunc(blocksOf(e.Content), func(b protocol.BlockInfo) bool {
+	return e.State == replica.Present && e.Kind == replica.File && slices.ContainsFunc(blocksOf(e.Content), func(b protocol.BlockInfo) bool {
 		return b.Offset == r.Offset && b.Size == r.Size && bytes.Equal(b.Hash, r.Hash)
 	})
 }

@@ -112,3 +112,20 @@ func TestFileIsFetchedFromAnotherPeer(t *testing.T) {
 	c.run()
 	eventually(t, "b has the file", func() bool { return b.read("photo") == "good" })
 }
+
+// A peer can ask for a file just after its removal, which keeps the blocks until it is confirmed.
+func TestARemovedFileIsNotDamaged(t *testing.T) {
+	_, a, b := pair(t)
+	a.writeMany("d", 50)
+	a.sendTo(b)
+	must(t, os.Rename(a.path("d"), a.path("../trash")))
+	a.sendTo()
+	const name = "d/0/0"
+	hash := sha256.Sum256([]byte(name))
+	if _, err := a.engine.folders[0].readForPeer(name, &protocol.Request{Size: len(name), Hash: hash[:]}); err == nil {
+		t.Fatal("a removed file was read")
+	}
+	if got := a.engine.damageConditions(); len(got) > 0 {
+		t.Errorf("a warns: %s", got[0].message)
+	}
+}
