@@ -77,7 +77,7 @@ func (m *mounted) drain() {
 	})
 }
 
-// problem describes the oldest mount. With onlyWritten, it leaves out those that have lost no write.
+// problem describes the oldest mount. With onlyWritten, only those count that have lost a write.
 func (m *mounted) problem(onlyWritten bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

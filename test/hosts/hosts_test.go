@@ -174,7 +174,7 @@ echo long-enough-password | sudo understudy users set bea --role operator --ask-
 	h.waitForOutput("gamma", "sudo understudy doctor", "ok        Consul, consul-watcher, check-runner and the monitor run on every node")
 }
 
-// checkMountedFile checks that file-sync, in its sandbox, notices a standby's mount of a replaced file.
+// checkMountedFile checks that file-sync, in its sandbox, notices a mount of a removed file.
 func (h *testCluster) checkMountedFile() {
 	h.t.Helper()
 	const file = "/var/lib/notes/files/mounted"
