@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -92,16 +93,41 @@ func TestAStalledConnectionToTheLeaderIsReplaced(t *testing.T) {
 	c := follower.Client()
 	read := func() error { _, err := c.Store.View(t.Context()); return err }
 	check(t, registry.Retry(t.Context(), read))
-	if stallConnections(t, follower.PID(), netip.MustParseAddr(first)) == 0 {
+	toLeader := func(_, peer netip.AddrPort) bool { return peer.Addr().String() == first }
+	if dropIncoming(t, follower.PID(), toLeader) == 0 {
 		t.Fatal("the follower has no connection to the leader")
 	}
 	// Without our edit, Consul closes the connection when it is 40 s old.
 	check(t, registry.RetryFor(t.Context(), 20*time.Second, read))
 }
 
-// stallConnections drops all packets that reach a process over its open connections to a host, and
-// counts those connections. New ones work.
-func stallConnections(t *testing.T, pid int, to netip.Addr) (count int) {
+// Gossip gives up on a busy server sooner than Raft does. Leases and elections must not depend on it.
+func TestRequestsReachALeaderThatGossipHasLost(t *testing.T) {
+	t.Parallel()
+	if os.Geteuid() != 0 {
+		t.Log("not root: packets cannot be dropped")
+		return
+	}
+	const first, second, gossipPort = "127.10.70.1", "127.10.70.2", 8301
+	leader := registrytest.Start(t, first)
+	c := registrytest.Join(t, second, first).Client()
+	read := func() error { _, err := c.Store.View(t.Context()); return err }
+	check(t, registry.Retry(t.Context(), read))
+
+	dropIncoming(t, leader.PID(), func(own, _ netip.AddrPort) bool { return own.Port() == gossipPort })
+	waitFor(t, "gossip counts the leader as failed", func() bool {
+		alive, err := c.Gossip.Alive(t.Context())
+		return err == nil && !slices.Contains(alive, leader.Config.Name)
+	})
+	for range 10 { // Consul's server learns of that a moment later
+		check(t, read())
+		time.Sleep(10 * time.Millisecond)
+	}
+}
+
+// dropIncoming drops all packets that reach the chosen open sockets of a process, and counts those
+// sockets.
+func dropIncoming(t *testing.T, pid int, chosen func(own, peer netip.AddrPort) bool) (count int) {
 	t.Helper()
 	process, err := unix.PidfdOpen(pid, 0)
 	check(t, err)
@@ -116,12 +142,19 @@ func stallConnections(t *testing.T, pid int, to netip.Addr) (count int) {
 			continue
 		}
 		check(t, err)
-		address, _ := unix.Getpeername(fd)
-		if peer, ok := address.(*unix.SockaddrInet4); ok && peer.Addr == to.As4() {
+		if chosen(addrPort(unix.Getsockname(fd)), addrPort(unix.Getpeername(fd))) {
 			check(t, unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
 			count++
 		}
 		check(t, unix.Close(fd))
 	}
 	return count
+}
+
+// addrPort returns a socket's IPv4 address, or the zero value.
+func addrPort(address unix.Sockaddr, _ error) netip.AddrPort {
+	if a, ok := address.(*unix.SockaddrInet4); ok {
+		return netip.AddrPortFrom(netip.AddrFrom4(a.Addr), uint16(a.Port))
+	}
+	return netip.AddrPort{}
 }

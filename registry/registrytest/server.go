@@ -187,6 +187,7 @@ func (s *Server) start() {
 	defer out.Close()
 	cmd := exec.Command(consul, "agent", "-config-file", s.file)
 	cmd.Stdout, cmd.Stderr = out, out
+	cmd.Env = append(os.Environ(), "GODEBUG=multipathtcp=0") // such a listener takes no packet filter
 	// No cleanup runs if the test binary itself is killed.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	started, ended := make(chan error), make(chan struct{})
