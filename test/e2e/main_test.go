@@ -201,33 +201,36 @@ func (g *testCluster) cleanUpWith(t *testing.T) {
 	})
 }
 
-// summarizeLogs returns each node's latest events, and each log's latest distinct warnings and
-// errors. It is short because long test output may be truncated.
+// summarizeLogs returns the cluster's latest events in the order of time, and then each log's latest
+// distinct warnings and errors. Long test output may be truncated, so the events come first.
 func summarizeLogs(logs string) string {
-	const most = 10
-	last, seen := map[string][]string{}, map[string]bool{}
+	const mostEvents, mostWarnings = 40, 10
+	var events []string
+	warnings := map[string][]string{}
 	for line := range strings.Lines(logs) {
-		words := strings.Fields(line)
-		if len(words) < 3 {
-			continue
-		}
-		of, did := words[0]+" "+words[1], words[1] == "cluster" // of all daemons
-		if output := digits.ReplaceAllString(line, ""); did || warningLine.MatchString(line) && !seen[output] {
-			seen[output] = true
-			last[of] = append(last[of], line[:min(len(line), 400)])
-		}
-	}
-	var b strings.Builder
-	for _, of := range slices.Sorted(maps.Keys(last)) {
-		for _, line := range last[of][max(0, len(last[of])-most):] {
-			b.WriteString(strings.TrimSuffix(line, "\n") + "\n")
+		line = strings.TrimSuffix(line[:min(len(line), 400)], "\n")
+		switch words := strings.Fields(line); {
+		case len(words) < 3:
+		case words[1] == "cluster": // it repeats the logs of all daemons
+			if strings.Contains(line, " event=") {
+				events = append(events, line)
+			}
+		case warningLine.MatchString(line):
+			log := words[0] + " " + words[1]
+			isRepeated := func(old string) bool { return digits.ReplaceAllString(old, "") == digits.ReplaceAllString(line, "") }
+			warnings[log] = append(slices.DeleteFunc(warnings[log], isRepeated), line)
 		}
 	}
-	return b.String()
+	slices.SortStableFunc(events, func(a, b string) int { return strings.Compare(strings.Fields(a)[2], strings.Fields(b)[2]) })
+	lines := events[max(0, len(events)-mostEvents):]
+	for _, log := range slices.Sorted(maps.Keys(warnings)) {
+		lines = append(lines, warnings[log][max(0, len(warnings[log])-mostWarnings):]...)
+	}
+	return strings.Join(lines, "\n") + "\n"
 }
 
 var (
-	warningLine = regexp.MustCompile("level=(WARN|ERROR)|FATAL|PANIC|ERROR:|panic:|HINT:|DETAIL:")
+	warningLine = regexp.MustCompile(`(level=|\[)(WARN|ERROR)|FATAL|PANIC|ERROR:|panic:|HINT:|DETAIL:`)
 	digits      = regexp.MustCompile("[0-9]+")
 )
 
