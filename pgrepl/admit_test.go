@@ -33,8 +33,8 @@ func TestAllowClients(t *testing.T) {
 		defer c.Close(ctx)
 		clients = append(clients, c)
 	}
-	if o := a.Monitor.Observe(ctx); o.Clients != 5 || o.AllowClients != cluster.Yes {
-		t.Errorf("with clients allowed: got %+v, want 5 clients", o)
+	if o := a.Monitor.Observe(ctx); o.AllowClients != cluster.Yes {
+		t.Errorf("with clients allowed: got %+v", o)
 	}
 	busy := make(chan error, 1)
 	go func() {
@@ -54,8 +54,8 @@ func TestAllowClients(t *testing.T) {
 		t.Errorf("connecting while clients are denied: got %v, want SQLSTATE 28000", err)
 	}
 	o := a.Monitor.Observe(ctx)
-	if o.Clients != 0 || o.AllowClients != cluster.No || o.Primary != cluster.Yes || len(o.Replicas) != 1 {
-		t.Errorf("with clients denied: got %+v, want a primary with no clients and one replica", o)
+	if o.AllowClients != cluster.No || o.Primary != cluster.Yes || len(o.Replicas) != 1 {
+		t.Errorf("with clients denied: got %+v, want a primary that denies them, with one replica", o)
 	}
 	if !b.Monitor.Observe(ctx).Streaming() {
 		t.Error("denying clients disconnected the standby")

@@ -126,7 +126,6 @@ const observeSQL = `select r, (select system_identifier::text from pg_control_sy
 	current_setting('synchronous_standby_names'), current_setting('primary_conninfo'), current_setting('max_replication_slots')::int,
 	case when ` + unansweredSQL + ` then 'starting' else coalesce(w.status, '') end,
 	w.last_msg_receipt_time, w.last_msg_send_time, coalesce(w.latest_end_lsn::text, ''),
-	(select count(*) ` + clients + `),
 	(select coalesce(array_agg(concat_ws(' ', case when sync_priority > 0 then 'sync' else 'async' end, coalesce(state, 'startup'),
 		coalesce(flush_lsn, '0/0'), coalesce(replay_lsn, '0/0'), coalesce(host(client_addr), 'local'), application_name)
 		order by application_name), '{}') from pg_stat_replication where usename = '` + ReplicaRole + `'),
@@ -146,7 +145,7 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var now stream
 	// Planning this query costs more than running it, so each session prepares it once.
 	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &o.SystemID, &timeline, &replayed, &names, &conninfo,
-		&slots, &o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &o.Clients, &replicas, &o.ReplayPaused, &o.ReplayConflict,
+		&slots, &o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &replicas, &o.ReplayPaused, &o.ReplayConflict,
 		&now.receiver, &now.timeline, &written, &flushed)
 	if err != nil {
 		return o, err

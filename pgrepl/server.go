@@ -239,7 +239,6 @@ type Observation struct {
 
 	Replicas     []Replica       `json:"replicas,omitempty"` // connected standbys
 	Quorum       *cluster.Quorum `json:"quorum,omitempty"`   // the quorum in effect; nil if unknown
-	Clients      int             `json:"clients"`            // number of client sessions
 	AllowClients cluster.Tri     `json:"allow_clients"`      // pg_hba.conf has the operator's rules
 }
 
