@@ -385,7 +385,10 @@ func TestForeignCertificate(t *testing.T) {
 func TestRewindRefusesSourceWithNewChecksums(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	a := bareNode(t, pgtest.NewCA(t), "node-a", "127.10.2.11", pgtest.NoDataChecksums)
+	activate(t, a)
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
+	b := newStandby(t, a.ca, "node-b", "127.10.2.12", a)
 	_, err := b.Replication.Detach(ctx)
 	must(t, err)
 	b.Stop(t)

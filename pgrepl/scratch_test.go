@@ -202,11 +202,7 @@ func TestLoadRefreshesViewsWithTheServersSettings(t *testing.T) {
 
 func TestLoadKeepsDataChecksumsAndICU(t *testing.T) {
 	t.Parallel()
-	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.71")
-	enable := exec.Command(pgtest.BinDir+"/pg_checksums", "--enable", "--no-sync", n.Instance.DataDir)
-	if out, err := enable.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
-	}
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.71", pgtest.DataChecksums)
 	activate(t, n)
 	n.sqlIn(t, "template1", "drop database postgres with (force)")
 	n.sqlIn(t, "template1", "create database postgres template template0 locale_provider icu icu_locale 'sv'")

@@ -51,7 +51,7 @@ func TestTrialAllocatesOnlyForARestart(t *testing.T) {
 		{"work_mem", "much", "invalid value"},
 		{"max_wal_size", "16", "at least twice"},
 		{"shared_buffers", "6TB", "could not map"},
-		{"autovacuum_max_workers", "5", "could not map"},
+		{"autovacuum_freeze_max_age", "300000000", "could not map"},
 		{"wal_buffers", "", "could not map"},
 	} {
 		settings := shared.With(cluster.PostgresSettings{c.name: c.value})

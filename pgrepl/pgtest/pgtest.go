@@ -69,6 +69,14 @@ func Fresh(_ *Instance, o *options) { o.fresh = true }
 // DataChecksums is Fresh, and turns on the checksums of pages.
 func DataChecksums(_ *Instance, o *options) { o.fresh, o.initdb = true, []string{"--data-checksums"} }
 
+// NoDataChecksums is Fresh, and turns off the checksums of pages.
+func NoDataChecksums(_ *Instance, o *options) {
+	o.fresh = true
+	if BinDir >= "/usr/lib/postgresql/18" { // earlier versions have them off, and lack the flag
+		o.initdb = []string{"--no-data-checksums"}
+	}
+}
+
 // User returns the system user that PostgreSQL runs as in tests.
 func User(t testing.TB) string {
 	t.Helper()
