@@ -303,17 +303,14 @@ func conninfoQuote(v string) string {
 	return "'" + strings.NewReplacer(`\`, `\\`, `'`, `\'`).Replace(v) + "'"
 }
 
-// upstreamOf returns the host and port of a string that conninfo built.
-func upstreamOf(conninfo string) (address string, port int) {
+// upstreamOf returns the host of a string that conninfo built.
+func upstreamOf(conninfo string) (address string) {
 	for word := range strings.FieldsSeq(conninfo) {
 		if v, ok := strings.CutPrefix(word, "host="); ok {
 			address = v
 		}
-		if v, ok := strings.CutPrefix(word, "port="); ok {
-			port, _ = strconv.Atoi(v)
-		}
 	}
-	return address, port
+	return address
 }
 
 func (u Upstream) String() string {

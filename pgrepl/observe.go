@@ -151,7 +151,7 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 		return o, err
 	}
 	o.Primary = cluster.TriOf(!standby)
-	o.Upstream, o.UpstreamPort = upstreamOf(conninfo)
+	o.Upstream = upstreamOf(conninfo)
 	if receivedAt != nil && sentAt != nil {
 		ahead := sentAt.Sub(*receivedAt)
 		o.Ahead = &ahead

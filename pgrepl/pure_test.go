@@ -114,8 +114,8 @@ func TestDynamicConf(t *testing.T) {
 	if got := parseDynamic(full.text()); got != full {
 		t.Errorf("read back %+v, wrote %+v", got, full)
 	}
-	if address, port := upstreamOf(full.conninfo); address != "10.0.0.2" || port != 5433 {
-		t.Errorf("upstream %s %d", address, port)
+	if address := upstreamOf(full.conninfo); address != "10.0.0.2" {
+		t.Errorf("upstream %s", address)
 	}
 	empty := parseDynamic("")
 	if empty.conninfo != "" || empty.standbys != `ANY 1 ("understudy nobody")` {

@@ -227,11 +227,10 @@ type Observation struct {
 	// PostgreSQL's user can read it.
 	LowLimit string `json:"low_limit,omitempty"`
 
-	Upstream     string  `json:"upstream"` // host in primary_conninfo; empty if detached
-	UpstreamPort int     `json:"upstream_port"`
-	Receiver     string  `json:"receiver"`     // status of the WAL receiver; empty if none runs
-	Receiving    wal.LSN `json:"receiving"`    // where the WAL receiver writes
-	UpstreamEnd  wal.LSN `json:"upstream_end"` // end of WAL that upstream last reported
+	Upstream    string  `json:"upstream"`     // host in primary_conninfo; empty if detached
+	Receiver    string  `json:"receiver"`     // status of the WAL receiver; empty if none runs
+	Receiving   wal.LSN `json:"receiving"`    // where the WAL receiver writes
+	UpstreamEnd wal.LSN `json:"upstream_end"` // end of WAL that upstream last reported
 
 	// Ahead is how far the upstream's clock is ahead of this server's, minus the network delay. It is
 	// nil while no receiver runs.
