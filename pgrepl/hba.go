@@ -169,7 +169,7 @@ func (a *Access) clientsAllowed() (open bool, err error) {
 }
 
 // clients selects client sessions. It includes logical replication, but not the walsenders of
-// standbys.
+// standbys. Since PostgreSQL 18 it also includes unfinished logins, even our own.
 const clients = `from pg_stat_activity where usename is distinct from '` + AdminRole + `' and pid <> pg_backend_pid()
 	and (backend_type = 'client backend' or backend_type = 'walsender' and usename is distinct from '` + ReplicaRole + `')`
 

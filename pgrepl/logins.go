@@ -103,8 +103,8 @@ func (d *DataDir) LoginsWait(context.Context) (bool, error) {
 }
 
 // endSenderLogins terminates the walsenders whose clients have not logged in yet, and waits
-// until one has ended. It finds them by their titles, because no view shows them. A login that
-// waits for a lock has another title, and stays.
+// until one has ended. It finds them by their titles, because no view shows them before
+// PostgreSQL 18. A login that waits for a lock has another title, and stays.
 func (d *DataDir) endSenderLogins(ctx context.Context) {
 	var pids []int
 	for pid, title := range d.children() {

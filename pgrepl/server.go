@@ -48,6 +48,7 @@
 //	archive.go     runs the operator's archive_command before a rewind; backups do not use it
 //	jobs.go        the role and schema of the job queue; drill.go those of a failover drill
 //	helper/        postgres-helper and its client
+//	pinned/        the settings of our sessions, which a database's owner cannot change
 //	pgtest/        real servers for tests
 package pgrepl
 
