@@ -131,7 +131,7 @@ sim-files: ## play FILE_SEEDS=n seeds in the simulator for files, from FIRST=n o
 	$(GO) test -v -count=1 -timeout 12h -run '^TestSimulation' ./filesync/replica -sim.first $(FIRST) -sim.seeds $(FILE_SEEDS)
 
 MUTANT_SEEDS ?= 100000
-sim-mutants: ## switch off one safety measure after the other: the simulator must notice; MUTANT_SEEDS=0 for the quick ones alone
+sim-mutants: ## switch off each safety measure in turn: the simulator must notice; MUTANT_SEEDS=0 for the quick ones alone
 	$(GO) test -v -timeout 12h -run '^TestMutants$$' ./handlerrunner -sim.mutants=$(MUTANT_SEEDS)
 
 FUZZTIME ?= 50000x
