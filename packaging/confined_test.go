@@ -175,3 +175,13 @@ func TestUnitsStartWithoutTheLogFolder(t *testing.T) {
 		}
 	}
 }
+
+// nfpm would take a file's mode from the checkout, and so from the umask of "git clone". logrotate
+// ignores a file that its group can write.
+func TestFilesOfTheCheckoutHaveAFixedMode(t *testing.T) {
+	for line := range strings.Lines(readAll(t, "nfpm.yaml")["nfpm.yaml"]) {
+		if strings.Contains(line, "src: packaging/") && !strings.Contains(line, "file_info: {mode: 0644}") {
+			t.Errorf("no mode in %s", line)
+		}
+	}
+}

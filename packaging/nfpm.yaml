@@ -20,7 +20,7 @@ description: |-
 
 contents:
   - {src: "${STAGE}", dst: /, type: tree, expand: true}
-  - {src: packaging/logrotate.d/understudy, dst: /etc/logrotate.d/understudy, type: config|noreplace}
+  - {src: packaging/logrotate.d/understudy, dst: /etc/logrotate.d/understudy, type: config|noreplace, file_info: {mode: 0644}}
 
 scripts:
   postinstall: packaging/scripts/postinst
