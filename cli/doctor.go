@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	urfave "github.com/urfave/cli/v2"
+	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/health"
@@ -98,6 +99,7 @@ func examine(c *urfave.Context) []finding {
 		findings = append(findings, checkDependencies(c.Context, h)...)
 		findings = append(findings, checkConfigLinks(h)...)
 		findings = append(findings, judgeLandlock(h, command.HasLandlock())...)
+		findings = append(findings, checkRepositoryMount(h, unix.Statfs)...)
 		for _, warning := range []string{walRoomWarning(c.Context, h), unloggedWarning(c.Context, h)} {
 			if warning != "" {
 				findings = append(findings, finding{Result: "advice", Text: warning + "."})
