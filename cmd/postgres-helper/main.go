@@ -50,6 +50,7 @@ func run(ctx context.Context, host *node.Host) error {
 	}
 	local := pgbackrest.Server{DataDir: pg.DataDir, SocketDir: pg.SocketDir, Port: pg.Port, Role: pgrepl.AdminRole}
 	s := helper.Server{Postgres: pg, Divergence: host.Layout.Divergence(), Log: host.Log,
+		StartFiles: []string{host.Layout.Config, host.Layout.Membership()},
 		BackupSession: func(ctx context.Context, line string, conn *os.File) error {
 			return pgbackrest.Serve(ctx, user, local, line, conn)
 		}}

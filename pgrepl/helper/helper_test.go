@@ -56,7 +56,8 @@ func (r *rig) serve(t *testing.T) {
 	must(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	srv := helper.Server{Postgres: r.direct, Divergence: filepath.Join(r.SocketDir, "divergence"), Log: slog.New(slog.DiscardHandler)}
+	srv := helper.Server{Postgres: r.direct, Divergence: filepath.Join(r.SocketDir, "divergence"), Log: slog.New(slog.DiscardHandler),
+		StartFiles: []string{filepath.Join(r.SocketDir, "understudy.yaml")}}
 	go func() { done <- srv.Serve(ctx, l) }()
 	r.stop = func() {
 		cancel()
@@ -400,7 +401,7 @@ func TestPortCheckNoticesAnotherUsersListener(t *testing.T) {
 }
 
 // Without the folder, a former active node can neither export its writes nor rejoin.
-func TestReportsAnUnusableFolderForExports(t *testing.T) {
+func TestReportsFilesThatItCannotUse(t *testing.T) {
 	a := newRig(t, pgtest.NewCA(t), "node-a", "127.10.7.9")
 	a.boot(t)
 	must(t, a.direct.Data.MarkComplete(t.Context()))
@@ -411,6 +412,12 @@ func TestReportsAnUnusableFolderForExports(t *testing.T) {
 	must(t, os.WriteFile(filepath.Join(a.SocketDir, "divergence"), nil, 0o600)) // also stops root
 	report, err = a.ApplyShared(t.Context(), nil)
 	if err != nil || !strings.Contains(report.Problem, "systemctl restart understudy-postgres-helper") {
+		t.Errorf("the problem is %q: %v", report.Problem, err)
+	}
+	// That advice must wait while the helper would not start again.
+	must(t, os.Mkdir(filepath.Join(a.SocketDir, "understudy.yaml"), 0o700)) // not even root can read that
+	report, err = a.ApplyShared(t.Context(), nil)
+	if err != nil || !strings.Contains(report.Problem, "cannot start again") || !strings.Contains(report.Problem, "understudy.yaml") {
 		t.Errorf("the problem is %q: %v", report.Problem, err)
 	}
 }

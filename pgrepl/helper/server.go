@@ -22,7 +22,8 @@ import (
 // Server answers calls.
 type Server struct {
 	Postgres   *pgrepl.Server
-	Divergence string // folder of the exports
+	Divergence string   // folder of the exports
+	StartFiles []string // those that the helper reads only when it starts
 	Log        *slog.Logger
 
 	// BackupSession runs pgBackRest for a standby, with the command that the standby has sent.
@@ -112,6 +113,18 @@ func (s *Server) backupSession(ctx context.Context, in *bufio.Reader, conn *net.
 		return err
 	}
 	return s.BackupSession(ctx, command, file)
+}
+
+// startProblem returns why the helper could not start again, or "". The monitor reports a missing
+// file, but reads as another user, and so misses a mode such as 0640.
+func (s *Server) startProblem() string {
+	for _, file := range s.StartFiles {
+		if _, err := os.ReadFile(file); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return fmt.Sprintf("postgres-helper cannot start again, and this node cannot be active without it: %v; "+
+				"give that file the mode 0644, and its folder 0755", err)
+		}
+	}
+	return ""
 }
 
 // exportProblem returns why no export can be written, or "". Otherwise that shows only after the

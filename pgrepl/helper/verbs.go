@@ -117,7 +117,7 @@ func (s *Server) verbs() map[string]verb {
 		"check-shared":  of(pg.Settings.CheckShared),
 		"apply-shared": with(func(ctx context.Context, settings cluster.PostgresSettings, _ func(string)) (any, error) {
 			report, err := pg.Settings.ApplyShared(ctx, settings)
-			report.Problem = cmp.Or(report.Problem, s.exportProblem())
+			report.Problem = cmp.Or(s.startProblem(), report.Problem, s.exportProblem()) // the others may advise a restart
 			return report, err
 		}),
 
