@@ -121,7 +121,7 @@ func onMachine(t *testing.T, deb string) {
 
 	h.install(deb)
 	h.member()
-	h.upgradeWithTypo(deb)
+	h.upgradeWithBadConfig(deb)
 	h.upgrade(next)
 	h.checksRun()
 	h.refuses()
@@ -193,20 +193,26 @@ func (h *host) member() {
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "exec\n")
 }
 
-// upgradeWithTypo checks that an installation restarts nothing while understudy.yaml is invalid,
-// and says so.
-func (h *host) upgradeWithTypo(deb string) {
+// upgradeWithBadConfig checks that an installation restarts nothing while understudy.yaml is invalid,
+// or unreadable for some daemons, and says so.
+func (h *host) upgradeWithBadConfig(deb string) {
 	h.t.Helper()
+	const file = " /etc/understudy/understudy.yaml"
 	before := h.pids(packaging.Daemons())
-	h.do("echo 'servises: {}' >>/etc/understudy/understudy.yaml")
-	said := h.do("dpkg --install " + filepath.Join(packages, filepath.Base(deb)) + " 2>&1")
-	if !strings.Contains(said, `unknown field "servises"`) || !strings.Contains(said, "the daemons were not restarted") {
-		h.t.Errorf("the installation says %s", said)
+	for _, c := range []struct{ fault, repair, want string }{
+		{"echo 'servises: {}' >>" + file, "sed --in-place /^servises/d" + file, `unknown field "servises"`},
+		{"chgrp understudy" + file + " && chmod 640" + file, "chgrp root" + file + " && chmod 644" + file, "the mode 0644"},
+	} {
+		h.do(c.fault)
+		said := h.do("dpkg --install " + filepath.Join(packages, filepath.Base(deb)) + " 2>&1")
+		if !strings.Contains(said, c.want) || !strings.Contains(said, "the daemons were not restarted") {
+			h.t.Errorf("after %q, the installation says %s", c.fault, said)
+		}
+		if after := h.pids(packaging.Daemons()); fmt.Sprint(before) != fmt.Sprint(after) {
+			h.t.Errorf("after %q: processes %v, then %v", c.fault, before, after)
+		}
+		h.do(c.repair)
 	}
-	if after := h.pids(packaging.Daemons()); fmt.Sprint(before) != fmt.Sprint(after) {
-		h.t.Errorf("processes %v, then %v", before, after)
-	}
-	h.do("sed --in-place /^servises/d /etc/understudy/understudy.yaml")
 }
 
 // upgrade checks that an upgrade restarts every daemon, but neither the unchanged Consul nor
