@@ -2,6 +2,7 @@ package filesync
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"hash/fnv"
@@ -312,13 +313,7 @@ func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 		if age := time.Since(info.Changed); age >= 0 {
 			time.Sleep(clockTick - age)
 		}
-		now, err := tree.StatFile(file) // a time that was set before the pause may have kept the stamp
-		if err != nil {
-			return err
-		}
-		f.content.Size, f.content.ModTime = info.Size, clampedUnixNano(now.ModTime)
-		hot := info.Size < largeFile && info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
-		if f.content.Data, err = s.hash(file, info.Size, hot); err != nil {
+		if err := s.read(&f, file); err != nil {
 			return err
 		}
 		if f.stamp == f.old.Stamp && f.content.SameData(f.old.Content) {
@@ -329,6 +324,32 @@ func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 		f.arrived = s.arrivedBy(f.name, info.Changed)
 	}
 	s.batch, s.bytes = append(s.batch, f), s.bytes+info.Size
+	return nil
+}
+
+// read adds the size, the time and the data of a file to a finding. They must belong together: the
+// data of an overwrite, cut to the previous size, is a content that the file never had. So a small
+// file that changes meanwhile is read again, but only once, because a log may never rest.
+func (s *scan) read(f *finding, file *os.File) error {
+	hot := f.info.Size < largeFile && f.info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
+	size, before := f.info.Size, tree.Info{}
+	for try := range 2 {
+		now, err := tree.StatFile(file) // a time that was set before the pause may have kept the stamp
+		if err != nil {
+			return err
+		}
+		small := max(size, now.Size) < largeFile
+		if try > 0 && (!small || now.IsUnchangedSince(before)) {
+			break
+		}
+		if small {
+			size = cmp.Or(now.Size, size) // if an overwrite has just emptied it, hash fails
+		}
+		before, f.content.Size, f.content.ModTime = now, size, clampedUnixNano(now.ModTime)
+		if f.content.Data, err = s.hash(io.NewSectionReader(file, 0, size), size, hot); err != nil {
+			return err
+		}
+	}
 	return nil
 }
 

@@ -92,6 +92,54 @@ func TestAWaitCoversAFileThatShrinksDuringTheScan(t *testing.T) {
 	}
 }
 
+func TestAWaitCoversAFileThatKeepsShrinking(t *testing.T) {
+	_, a, b := pair(t)
+	var size atomic.Int64
+	var worker sync.WaitGroup
+	t.Cleanup(worker.Wait)
+	size.Store(50000)
+	a.write("queue", strings.Repeat("-", 50000))
+	worker.Go(func() {
+		for n := size.Load() - 1; n > 0 && wait.Sleep(t.Context(), 3*time.Millisecond) == nil; n-- {
+			if os.Truncate(a.path("queue"), n) == nil {
+				size.Store(n)
+			}
+		}
+	})
+	for range 10 {
+		before := size.Load()
+		a.sendTo(b)
+		if info, err := os.Stat(b.path("queue")); err != nil {
+			t.Fatal(err)
+		} else if info.Size() > before {
+			t.Fatalf("b has %d bytes, want at most %d", info.Size(), before)
+		}
+	}
+}
+
+// One write replaces the content, so the file is never incomplete on the active node.
+func TestAFileThatIsOverwrittenDuringTheScanArrivesWhole(t *testing.T) {
+	_, a, b := pair(t)
+	const first, second = "[1]", "[1, 2]"
+	for i := range 10 {
+		name := fmt.Sprint(i)
+		a.write(name, first)
+		file, err := os.OpenFile(a.path(name), os.O_WRONLY, 0)
+		must(t, err)
+		saved := make(chan error)
+		time.AfterFunc(clockTick/2, func() {
+			_, err := file.WriteString(second)
+			saved <- errors.Join(err, file.Close())
+		})
+		a.sendTo(b)
+		got := b.read(name)
+		must(t, <-saved)
+		if got != first && got != second {
+			t.Fatalf("b has %q", got)
+		}
+	}
+}
+
 func TestAFileThatIsStillHashedCountsAsLag(t *testing.T) {
 	_, a, _ := pair(t)
 	a.write("huge.ignored", "")
