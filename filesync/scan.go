@@ -294,8 +294,7 @@ func (s *scan) examine(f finding) error {
 // addIfChanged completes a finding for the batch. file is nil unless it is about a regular file.
 func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 	info := f.info
-	f.content = replica.Content{Mode: uint32(info.Mode & tree.Permissions)}
-	f.content.Owner, f.unknown = s.engine.owners.onDisk(info.Meta, f.old.Owner, f.old.Unknown)
+	s.setModeAndOwner(&f, info.Meta)
 	switch {
 	case f.stamp == 0:
 		f.ignored = s.patterns.Ignores(f.name, f.old.IsDir())
@@ -327,9 +326,15 @@ func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 	return nil
 }
 
-// read adds the size, the time and the data of a file to a finding. They must belong together: the
-// data of an overwrite, cut to the previous size, is a content that the file never had. So a small
-// file that changes meanwhile is read again, but only once, because a log may never rest.
+func (s *scan) setModeAndOwner(f *finding, file tree.Meta) {
+	f.content.Mode = uint32(file.Mode & tree.Permissions)
+	f.content.Owner, f.unknown = s.engine.owners.onDisk(file, f.old.Owner, f.old.Unknown)
+}
+
+// read sets a finding's size, time, mode, owner and data. They must belong together. An overwrite
+// that is cut to the previous size is a content that the file never had, and the previous mode may
+// expose a secret. So a small file that changes meanwhile is read again, but only once, because a
+// log may change all the time.
 func (s *scan) read(f *finding, file *os.File) error {
 	hot := f.info.Size < largeFile && f.info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
 	size, before := f.info.Size, tree.Info{}
@@ -345,6 +350,7 @@ func (s *scan) read(f *finding, file *os.File) error {
 		if small {
 			size = cmp.Or(now.Size, size) // if an overwrite has just emptied it, hash fails
 		}
+		s.setModeAndOwner(f, now.Meta)
 		before, f.content.Size, f.content.ModTime = now, size, clampedUnixNano(now.ModTime)
 		if f.content.Data, err = s.hash(io.NewSectionReader(file, 0, size), size, hot); err != nil {
 			return err

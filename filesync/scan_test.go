@@ -140,6 +140,25 @@ func TestAFileThatIsOverwrittenDuringTheScanArrivesWhole(t *testing.T) {
 	}
 }
 
+// Many programs create a file, restrict its mode, and only then write a secret to it.
+func TestDataDoesNotArriveWithAnEarlierMode(t *testing.T) {
+	_, a, b := pair(t)
+	for i := range 10 {
+		name := fmt.Sprint(i)
+		a.write(name, "")
+		saved := make(chan error)
+		time.AfterFunc(clockTick/2, func() {
+			saved <- errors.Join(os.Chmod(a.path(name), 0o600), os.WriteFile(a.path(name), []byte("secret"), 0))
+		})
+		a.sendTo(b)
+		info, err := os.Stat(b.path(name))
+		must(t, errors.Join(err, <-saved))
+		if info.Size() > 0 && info.Mode() != 0o600 {
+			t.Fatalf("b has the secret with the mode %v", info.Mode())
+		}
+	}
+}
+
 func TestAFileThatIsStillHashedCountsAsLag(t *testing.T) {
 	_, a, _ := pair(t)
 	a.write("huge.ignored", "")
