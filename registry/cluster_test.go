@@ -227,6 +227,10 @@ func failedMemberRejoins(ctx context.Context, t *testing.T, m *member, other *re
 	}
 	m.Kill()
 	waitFor(t, m.name+" counts as failed", lost)
+	// Raft would refuse all writes until that transfer times out.
+	if err := other.Raft.Transfer(ctx, m.name); err == nil || strings.Contains(err.Error(), "leadership transfer") {
+		t.Errorf("got %v, want the transfer refused before Raft tries it", err)
+	}
 	if err := other.Gossip.Join(ctx, m.Config.Address); err == nil {
 		t.Error("JoinMember succeeded for a member that is down")
 	}

@@ -37,6 +37,14 @@ type Server struct {
 // isNameless reports whether the server belongs to no member, and only its address is known.
 func (s Server) isNameless() bool { return s.Node == s.Address }
 
+// runsAmong reports whether the server is one of gossip's running agents. It compares IDs, because
+// gossip may name a server after a removed node that had the same address.
+func (s Server) runsAmong(agents []api.AgentMember) bool {
+	return slices.ContainsFunc(agents, func(a api.AgentMember) bool { return a.Tags["id"] == s.ID && isRunning(a) })
+}
+
+func isRunning(a api.AgentMember) bool { return a.Status == serfAlive || a.Status == serfLeaving }
+
 // identify names a server after the member that has its address. Any other server keeps the name
 // that gossip gives it, or else gets its address as a name.
 //
@@ -193,6 +201,13 @@ func (c *Raft) transfer(ctx context.Context, toNode string) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	doing := "transfer Raft leadership to " + toNode
+	agents, err := c.members(ctx)
+	if err != nil {
+		return err
+	}
+	if !s.runsAmong(agents) { // Raft would refuse all writes while it waits for that server
+		return fmt.Errorf("%s: %w: gossip counts that server as failed", doing, ErrUnavailable)
+	}
 	done, err := c.api.Operator().RaftLeaderTransfer(s.ID, reading(ctx))
 	if err != nil {
 		return failed(doing, err)
@@ -372,11 +387,7 @@ func (c *Raft) RemoveDeadServers(ctx context.Context, nodes []string) (removed [
 		return nil, err
 	}
 	for _, s := range servers {
-		// By ID, because gossip may name a server after a removed node that had the same address.
-		runs := slices.ContainsFunc(agents, func(a api.AgentMember) bool {
-			return a.Tags["id"] == s.ID && (a.Status == serfAlive || a.Status == serfLeaving)
-		})
-		if s.Member || !slices.Contains(nodes, s.Node) || runs {
+		if s.Member || !slices.Contains(nodes, s.Node) || s.runsAmong(agents) {
 			continue
 		}
 		if err := c.api.Operator().RaftRemovePeerByID(s.ID, writing(ctx)); err != nil {
