@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
@@ -111,6 +112,8 @@ func TestRequestsReachALeaderThatGossipHasLost(t *testing.T) {
 	const first, second, gossipPort = "127.10.70.1", "127.10.70.2", 8301
 	leader := registrytest.Start(t, first)
 	c := registrytest.Join(t, second, first).Client()
+	runner := registrytest.StartWith(t, registry.AgentConfig{Name: "r", Kind: cluster.Runner, Address: "127.10.70.3",
+		Join: []string{first, second}, DataDir: t.TempDir(), Tokens: leader.Config.Tokens})
 	read := func() error { _, err := c.Store.View(t.Context()); return err }
 	check(t, registry.Retry(t.Context(), read))
 
@@ -123,6 +126,13 @@ func TestRequestsReachALeaderThatGossipHasLost(t *testing.T) {
 		check(t, read())
 		time.Sleep(10 * time.Millisecond)
 	}
+
+	// That leader counts the others as failed too, and drops them from DNS. So it must be replaced,
+	// unless the fault may be the follower's.
+	blamed := func() string { return c.Raft.SilentLeader(t.Context(), time.Minute) }
+	waitFor(t, "the follower blames the leader", func() bool { return blamed() == first })
+	runner.Kill()
+	waitFor(t, "a follower that reaches nobody blames nobody", func() bool { return blamed() == "" })
 }
 
 // dropIncoming drops all packets that reach the chosen open sockets of a process, and counts those

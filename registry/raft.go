@@ -109,8 +109,9 @@ func (c *Raft) LeaderHeard(ctx context.Context) (at time.Time, known bool, err e
 }
 
 // SilentLeader reads through Consul's leader. It returns that leader's IP address if no answer
-// comes within limit, although the local server follows the leader before and after. Otherwise it
-// returns "".
+// comes within limit, although the local server follows the leader before and after. It also
+// returns the address of a leader that is cut off from gossip, because that leader drops all other
+// nodes from DNS. Otherwise it returns "".
 func (c *Raft) SilentLeader(ctx context.Context, limit time.Duration) (address string) {
 	before := c.leaderAddress(ctx)
 	if before == "" {
@@ -119,10 +120,23 @@ func (c *Raft) SilentLeader(ctx context.Context, limit time.Duration) (address s
 	read, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	_, _, err := c.api.KV().Get(keyCluster, consistent(read))
-	if err == nil || errors.Is(failed("read", err), ErrRefused) || c.leaderAddress(ctx) != before {
+	answered := err == nil || errors.Is(failed("read", err), ErrRefused)
+	if answered && !c.isCutOffFromGossip(ctx, before) || c.leaderAddress(ctx) != before {
 		return ""
 	}
 	return before
+}
+
+// isCutOffFromGossip reports whether gossip has lost the agent at an IP address, although the local
+// agent reaches another one. It returns false if it cannot tell.
+func (c *Raft) isCutOffFromGossip(ctx context.Context, address string) bool {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	agents, _ := c.members(ctx) // empty after an error
+	hasAddress := func(a api.AgentMember) bool { return a.Addr == address }
+	known := slices.ContainsFunc(agents, hasAddress)
+	running := slices.DeleteFunc(agents, func(a api.AgentMember) bool { return !isRunning(a) })
+	return known && len(running) > 1 && !slices.ContainsFunc(running, hasAddress)
 }
 
 // leaderAddress returns the IP address of the leader that the local server follows, or "".

@@ -37,7 +37,7 @@ type Raft interface {
 	// Leader returns the node that runs Consul's leader. ok is false if there is none.
 	Leader(ctx context.Context) (node string, ok bool, err error)
 	// SilentLeader returns the leader's IP address if the local server follows that leader, but a read
-	// through it gets no answer within limit. Otherwise it returns "".
+	// through it gets no answer within limit, or it is cut off from gossip. Otherwise it returns "".
 	SilentLeader(ctx context.Context, limit time.Duration) (address string)
 	// Transfer moves the leadership to the server on toNode.
 	Transfer(ctx context.Context, toNode string) error
