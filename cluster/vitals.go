@@ -41,6 +41,8 @@ type Vitals struct {
 	StrayServers []string `json:"stray_servers,omitempty"`
 	// RaftBehind is true if this node's Consul server does not store the leader's changes.
 	RaftBehind bool `json:"raft_behind,omitempty"`
+	// RaftLost is true on a voter whose Raft log was deleted.
+	RaftLost bool `json:"raft_lost,omitempty"`
 
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`

@@ -47,7 +47,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		return
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
-		StateLost: v.stateLost(), Disks: v.disks(), KeptWrites: v.keptWrites(),
+		StateLost: v.stateLost(), RaftLost: v.raftLost(), Disks: v.disks(), KeptWrites: v.keptWrites(),
 		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
 	v.last.Jobs = v.jobs()
@@ -136,6 +136,13 @@ func missingFile(h node.Host) string {
 func (v *vitals) stateLost() bool {
 	_, err := os.Stat(v.host.Layout.Membership())
 	return errors.Is(err, os.ErrNotExist)
+}
+
+// raftLost reports whether this voter's Raft log was deleted. A running Consul keeps writing to the
+// deleted files, and notices nothing. It creates the folder raft again for its next snapshot.
+func (v *vitals) raftLost() bool {
+	_, err := os.Stat(filepath.Join(v.host.Layout.ConsulData(), "raft", "wal"))
+	return v.host.Record.Node.Kind.Votes() && errors.Is(err, os.ErrNotExist)
 }
 
 // jobs returns the report of job-runner. One without jobs is written only once.

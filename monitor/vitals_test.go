@@ -52,6 +52,21 @@ func TestStateLost(t *testing.T) {
 	}
 }
 
+func TestADeletedRaftLogIsReported(t *testing.T) {
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	if v.host.Record.Node.Kind = cluster.Runner; v.raftLost() {
+		t.Error("a runner needs no Raft log")
+	}
+	v.host.Record.Node.Kind = cluster.Witness
+	raft := filepath.Join(v.host.Layout.ConsulData(), "raft")
+	if err := os.MkdirAll(filepath.Join(raft, "snapshots"), 0o755); err != nil || !v.raftLost() {
+		t.Errorf("a snapshot hides the deletion: %v", err)
+	}
+	if err := os.Mkdir(filepath.Join(raft, "wal"), 0o755); err != nil || v.raftLost() {
+		t.Errorf("the log counts as deleted: %v", err)
+	}
+}
+
 // The daemons have read the file at their start, so a mistake would show only after the next boot.
 func TestABrokenConfigurationIsReported(t *testing.T) {
 	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}

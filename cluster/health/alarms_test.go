@@ -163,6 +163,8 @@ var alarmCases = []struct {
 	{"warning channel", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" }},
 	{"warning paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.RaftBehind = true }},
+	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.RaftLost = true }},
+	{"critical disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.RaftLost, b.Report.Vitals.StateLost = true, true }},
 	{"warning daemon", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StrayServers = []string{"10.0.0.3"} }},
 	{"warning paused", func(s *Snapshot, _, b *Node) {
 		b.Options = cluster.Options{"no_failover": "true"}

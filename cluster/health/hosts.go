@@ -170,6 +170,10 @@ func (j *judge) daemons(n Node) {
 		j.add(Daemon, n.Name, Warning, "Check the firewalls between these hosts; see docs/reference/ports.md.",
 			"%s cannot open new connections to %s, so the next failover may fail", n.Name, strings.Join(closed, ", ")).addCauses("ports")
 	}
+	if n.Report.Vitals.RaftLost && !n.Report.Vitals.StateLost && !agentDown {
+		j.add(Daemon, n.Name, Warning, `Do not reboot yet. See "Consul's data was deleted" in docs/guides/troubleshooting.md.`,
+			"Consul's data on %s was deleted, so Consul may find no leader after a restart", n.Name).addCauses("raft lost")
+	}
 	if n.Report.Vitals.RaftBehind && !j.IsStale() && !agentDown {
 		j.add(Daemon, n.Name, Warning, "See 'journalctl -u understudy-consul' there. Check that /var/lib/understudy is writable and has room, "+
 			"and then restart that unit.", "Consul on %s does not store changes, so the next failover may fail", n.Name).addCauses("raft")
