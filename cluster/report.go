@@ -33,8 +33,8 @@ type VerdictReport struct {
 	At      time.Time `json:"at"`
 
 	// UnusableLeader names Consul's leader if this voter hears it, but has long got no answer from it,
-	// if gossip has long lost it, or if probes of it keep timing out. It is AnyLeader if this voter has
-	// long heard none.
+	// if gossip has long lost it, or if probes of it keep timing out. It is AnyLeader if this voter
+	// has long heard none.
 	UnusableLeader string `json:"unusable_leader,omitempty"`
 
 	BootedAt time.Time `json:"booted_at,omitzero"` // set until the wait after that boot is over

@@ -193,8 +193,8 @@ func (h *host) member() {
 	h.is("PostgreSQL's unit", h.do("systemctl show --property=Type --value "+h.postgres), "exec\n")
 }
 
-// upgradeWithBadConfig checks that an installation restarts nothing while understudy.yaml is invalid,
-// or unreadable for some daemons, and says so.
+// upgradeWithBadConfig checks that an installation restarts nothing while understudy.yaml is
+// invalid, or unreadable for some daemons, and says so.
 func (h *host) upgradeWithBadConfig(deb string) {
 	h.t.Helper()
 	const file = " /etc/understudy/understudy.yaml"

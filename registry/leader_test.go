@@ -102,7 +102,7 @@ func TestAStalledConnectionToTheLeaderIsReplaced(t *testing.T) {
 	check(t, registry.RetryFor(t.Context(), 20*time.Second, read))
 }
 
-// Gossip gives up on a busy server sooner than Raft does. Leases and elections must not depend on it.
+// Gossip gives up on a busy server sooner than Raft does. Leases must not depend on it.
 func TestRequestsReachALeaderThatGossipHasLost(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {

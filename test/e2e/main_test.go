@@ -201,8 +201,8 @@ func (g *testCluster) cleanUpWith(t *testing.T) {
 	})
 }
 
-// summarizeLogs returns the cluster's latest events in the order of time, and then each log's latest
-// distinct warnings and errors. Long test output may be truncated, so the events come first.
+// summarizeLogs returns the cluster's latest events in the order of time, and then each log's
+// latest distinct warnings and errors. Long test output may be truncated, so the events come first.
 func summarizeLogs(logs string) string {
 	const mostEvents, mostWarnings = 40, 10
 	var events []string
