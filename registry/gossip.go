@@ -53,6 +53,20 @@ func (c *conn) members(ctx context.Context) (members []api.AgentMember, err erro
 	return members, nil
 }
 
+func isRunning(a api.AgentMember) bool { return a.Status == serfAlive || a.Status == serfLeaving }
+
+// isCutOffFromGossip reports whether gossip has lost the agent at an IP address, although the local
+// agent reaches another one. It returns false if it cannot tell.
+func (c *conn) isCutOffFromGossip(ctx context.Context, address string) bool {
+	ctx, cancel := c.withTimeout(ctx)
+	defer cancel()
+	agents, _ := c.members(ctx) // empty after an error
+	hasAddress := func(a api.AgentMember) bool { return a.Addr == address }
+	known := slices.ContainsFunc(agents, hasAddress)
+	running := slices.DeleteFunc(agents, func(a api.AgentMember) bool { return !isRunning(a) })
+	return known && len(running) > 1 && !slices.ContainsFunc(running, hasAddress)
+}
+
 // keyRotation names the manager that replaces the gossip key. Any other value means that none does.
 // It is not JSON, so a removed manager cannot leave a value that fails to decode.
 const keyRotation = "understudy-gossip-rotation"

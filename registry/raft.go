@@ -43,8 +43,6 @@ func (s Server) runsAmong(agents []api.AgentMember) bool {
 	return slices.ContainsFunc(agents, func(a api.AgentMember) bool { return a.Tags["id"] == s.ID && isRunning(a) })
 }
 
-func isRunning(a api.AgentMember) bool { return a.Status == serfAlive || a.Status == serfLeaving }
-
 // identify names a server after the member that has its address. Any other server keeps the name
 // that gossip gives it, or else gets its address as a name.
 //
@@ -125,18 +123,6 @@ func (c *Raft) SilentLeader(ctx context.Context, limit time.Duration) (address s
 		return ""
 	}
 	return before
-}
-
-// isCutOffFromGossip reports whether gossip has lost the agent at an IP address, although the local
-// agent reaches another one. It returns false if it cannot tell.
-func (c *Raft) isCutOffFromGossip(ctx context.Context, address string) bool {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
-	agents, _ := c.members(ctx) // empty after an error
-	hasAddress := func(a api.AgentMember) bool { return a.Addr == address }
-	known := slices.ContainsFunc(agents, hasAddress)
-	running := slices.DeleteFunc(agents, func(a api.AgentMember) bool { return !isRunning(a) })
-	return known && len(running) > 1 && !slices.ContainsFunc(running, hasAddress)
 }
 
 // leaderAddress returns the IP address of the leader that the local server follows, or "".
