@@ -153,6 +153,7 @@ func newCheckRunner(o Options) *checkRunner {
 			name:    name,
 			measure: measure,
 			kick:    make(chan struct{}, 1),
+			posting: make(chan struct{}, 1),
 			log:     o.Logger.With("check", string(name)),
 		}
 	}

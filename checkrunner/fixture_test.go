@@ -26,8 +26,9 @@ type agent struct {
 	mu         sync.Mutex
 	start      time.Time
 	down       error
-	diskFull   bool // it applies posts but no registration, and answers both with an error
-	stalled    bool // posts time out
+	diskFull   bool          // it applies posts but no registration, and answers both with an error
+	stalled    chan struct{} // posts wait until it is closed
+	queued     int           // posts that came during a stall; Consul keeps them, even if the client has left
 	registered []map[cluster.Check]time.Duration
 	posts      map[cluster.Check][]post
 	outOfSync  bool // until registered again
@@ -53,10 +54,15 @@ func (a *agent) ChecksInSync(context.Context) (bool, error) {
 
 func (a *agent) Post(ctx context.Context, c cluster.Check, ok bool, output string) error {
 	a.mu.Lock()
-	if a.stalled {
+	if stalled := a.stalled; stalled != nil {
+		a.queued++
 		a.mu.Unlock()
-		<-ctx.Done()
-		return ctx.Err()
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-stalled:
+		}
+		a.mu.Lock()
 	}
 	defer a.mu.Unlock()
 	if a.down == nil {
@@ -66,6 +72,19 @@ func (a *agent) Post(ctx context.Context, c cluster.Check, ok bool, output strin
 		return syscall.ENOSPC
 	}
 	return a.down
+}
+
+// stallFor lets posts wait for some time, and returns how many came meanwhile.
+func (a *agent) stallFor(d time.Duration) (queued int) {
+	a.mu.Lock()
+	a.stalled = make(chan struct{})
+	a.mu.Unlock()
+	advance(d)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	close(a.stalled)
+	a.stalled = nil
+	return a.queued
 }
 
 func (a *agent) since(c cluster.Check, from time.Duration) (out []post) {

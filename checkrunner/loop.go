@@ -2,6 +2,7 @@ package checkrunner
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"sync"
 	"time"
@@ -37,6 +38,7 @@ type check struct {
 	name    cluster.Check
 	measure measurement
 	kick    chan struct{} // measure now
+	posting chan struct{} // holds a value until the agent has answered a post
 	log     *slog.Logger
 
 	past   history
@@ -71,10 +73,7 @@ func (r *checkRunner) step(ctx context.Context, c *check) decision {
 	if d.post == nothing || d.post == c.posted && now.Sub(c.at) < interval/2 {
 		return d
 	}
-	call, stop := context.WithTimeout(ctx, postTimeout)
-	err := r.Poster.Post(call, c.name, d.post == pass, d.text)
-	timedOut := call.Err() != nil
-	stop()
+	err := r.post(ctx, c, d)
 	if ctx.Err() != nil {
 		return d
 	}
@@ -83,7 +82,7 @@ func (r *checkRunner) step(ctx context.Context, c *check) decision {
 		c.posted = nothing
 		// An agent that is slow waits for Consul's servers. A registration would give it all checks
 		// to sync, and it would wait once for each.
-		if !timedOut {
+		if !errors.Is(err, errSlowAgent) {
 			wait.Wake(r.reregister)
 		}
 		return d
@@ -96,6 +95,32 @@ func (r *checkRunner) step(ctx context.Context, c *check) decision {
 	}
 	c.posted, c.at = d.post, now
 	return d
+}
+
+var errSlowAgent = errors.New("no answer to a post within " + postTimeout.String())
+
+// post sends a result once the agent has answered the previous one. It waits for postTimeout at
+// most, and the request then continues. An agent without a leader takes seconds for each post, and
+// keeps one whose client has left. Those would fill its connections, and apply old results late.
+func (r *checkRunner) post(ctx context.Context, c *check, d decision) error {
+	limit, cancel := context.WithTimeout(ctx, postTimeout)
+	defer cancel()
+	select {
+	case c.posting <- struct{}{}:
+	case <-limit.Done():
+		return errSlowAgent
+	}
+	answer := make(chan error, 1)
+	go func() {
+		answer <- r.Poster.Post(ctx, c.name, d.post == pass, d.text)
+		<-c.posting
+	}()
+	select {
+	case err := <-answer:
+		return err
+	case <-limit.Done():
+		return errSlowAgent
+	}
 }
 
 // interval returns the time between two measurements of a passing check.

@@ -230,17 +230,25 @@ func TestPassingChecksKeepTheirOutput(t *testing.T) {
 // A registration would give a stalled agent every check to sync.
 func TestStalledAgentGetsNoRegistration(t *testing.T) {
 	withCheckRunner(t, asIs, func(b *fixture) {
-		set := func(stalled bool) { b.agent.mu.Lock(); b.agent.stalled = stalled; b.agent.mu.Unlock() }
 		advance(10 * time.Second)
-		set(true)
-		advance(9 * time.Second)
-		set(false)
+		b.agent.stallFor(9 * time.Second)
 		advance(postTimeout + repostSoon)
 		if n := len(b.agent.registered); n != 1 {
 			t.Errorf("registered %d times, want once", n)
 		}
 		if len(b.agent.since(cluster.CheckPort, 19*time.Second)) == 0 {
 			t.Error("no post after the stall")
+		}
+	})
+}
+
+// An agent without a leader takes seconds for each post. A queue of posts would use up its
+// connections, and old failures in it would end a session after the outage.
+func TestStalledAgentGetsOnePostOfEachCheck(t *testing.T) {
+	withCheckRunner(t, asIs, func(b *fixture) {
+		advance(10 * time.Second)
+		if got, want := b.agent.stallFor(10*time.Minute), len(b.agent.registered[0]); got != want {
+			t.Errorf("the agent has %d posts in its queue, want %d", got, want)
 		}
 	})
 }

@@ -15,7 +15,7 @@ type Poster interface {
 	Register(ctx context.Context, ttls map[cluster.Check]time.Duration) error
 	// ChecksInSync reports whether the servers have the same check statuses as the agent.
 	ChecksInSync(ctx context.Context) (bool, error)
-	// Post renews a check as passing, or fails it at once.
+	// Post renews a check as passing, or fails it at once. It waits for the agent until ctx ends.
 	Post(ctx context.Context, check cluster.Check, ok bool, output string) error
 }
 

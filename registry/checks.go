@@ -87,10 +87,9 @@ func stateOf(check *api.HealthCheck) CheckState {
 	return CheckState{OK: ok, Output: output}
 }
 
-// post sets the status of a TTL check.
+// post sets the status of a TTL check. It has no timeout of its own. The agent keeps an abandoned
+// post and its connection, so a caller that repeated it would use up http_max_conns_per_client.
 func (c *conn) post(ctx context.Context, id string, ok bool, output string) error {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
 	status := api.HealthCritical
 	if ok {
 		status = api.HealthPassing

@@ -36,7 +36,7 @@ type Config struct {
 	Address string        // ip:port of the agent's HTTP API
 	TLS     *tls.Config   // nil means plain HTTP
 	Token   string        // secret of the ACL token; may be empty in tests
-	Timeout time.Duration // upper limit for one request; defaults to 8 s
+	Timeout time.Duration // upper limit for one request, except a check's post; defaults to 8 s
 }
 
 // Client talks to the local Consul agent, with one part for each concern. The parts are safe for

@@ -169,7 +169,9 @@ func TestFrozenAgent(t *testing.T) {
 	cancel()
 	_, err = c.Store.View(ctx)
 	want(t, err, context.Canceled)
-	server.Signal(syscall.SIGCONT)
+	// A post outlasts the timeout, and gets the agent's answer.
+	time.AfterFunc(1200*time.Millisecond, func() { server.Signal(syscall.SIGCONT) })
+	want(t, c.Agent.KeepAnnounced(t.Context()), registry.ErrNotRegistered)
 	waitFor(t, "it answers again", func() bool { _, err := c.Store.View(t.Context()); return err == nil })
 }
 
