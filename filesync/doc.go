@@ -5,7 +5,7 @@
 // The way of a file:
 //
 //	watch.go    the kernel reports a change
-//	scan.go     the file is hashed, made durable and entered in the index (index.go)
+//	scan.go     the file is hashed (hash.go), made durable and entered in the index (index.go)
 //	link.go     the entry is announced to every peer (network.go, wire.go)
 //	pull.go     a peer asks package replica what to do
 //	install.go  it fetches the file, keeps the previous version and renames the new one into place

@@ -1,8 +1,6 @@
 package filesync
 
 import (
-	"bytes"
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"hash/fnv"
@@ -13,9 +11,6 @@ import (
 	"slices"
 	"syscall"
 	"time"
-
-	"github.com/syncthing/syncthing/lib/protocol"
-	"github.com/syncthing/syncthing/lib/scanner"
 
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
@@ -82,13 +77,6 @@ const maxFileSize = 16 << 40
 // maxRetries is how often one scan returns to a file after errChanged. A wait does not cover the
 // next scan. But a file that shrinks all the time must not keep this one from ending.
 const maxRetries = 3
-
-// A small file that changes again within hotFor may never be the same when a peer asks for it. So
-// the last hotBlocks blocks of such files are served from memory, as they were hashed.
-const (
-	hotFor    = 10 * time.Second
-	hotBlocks = 256
-)
 
 // clockTick is the longest time for which the kernel gives all writes the same ctime.
 const clockTick = 10 * time.Millisecond
@@ -331,34 +319,6 @@ func (s *scan) setModeAndOwner(f *finding, file tree.Meta) {
 	f.content.Owner, f.unknown = s.engine.owners.onDisk(file, f.old.Owner, f.old.Unknown)
 }
 
-// read sets a finding's size, time, mode, owner and data. They must belong together. An overwrite
-// that is cut to the previous size is a content that the file never had, and the previous mode may
-// expose a secret. So a small file that changes meanwhile is read again, but only once, because a
-// log may change all the time.
-func (s *scan) read(f *finding, file *os.File) error {
-	hot := f.info.Size < largeFile && f.info.Changed.Sub(time.Unix(0, f.old.Written)) < hotFor
-	size, before := f.info.Size, tree.Info{}
-	for try := range 2 {
-		now, err := tree.StatFile(file) // a time that was set before the pause may have kept the stamp
-		if err != nil {
-			return err
-		}
-		small := max(size, now.Size) < largeFile
-		if try > 0 && (!small || now.IsUnchangedSince(before)) {
-			break
-		}
-		if small {
-			size = cmp.Or(now.Size, size) // if an overwrite has just emptied it, hash fails
-		}
-		s.setModeAndOwner(f, now.Meta)
-		before, f.content.Size, f.content.ModTime = now, size, clampedUnixNano(now.ModTime)
-		if f.content.Data, err = s.hash(io.NewSectionReader(file, 0, size), size, hot); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // arrivedBy returns a time by which a file had its name, in Unix nanoseconds, or zero if that is
 // unknown. The scan may be minutes later. The file's ctime would be too early if a directory above
 // it was renamed, which changes the ctimes of that directory and of its parent.
@@ -373,29 +333,6 @@ func (s *scan) arrivedBy(name string, changed time.Time) int64 {
 		by, below = max(by, min(below, dir.Changed.UnixNano())), dir.Changed.UnixNano()
 	}
 	return by
-}
-
-// clampedUnixNano is UnixNano without its overflow before the year 1678 and after 2262.
-func clampedUnixNano(t time.Time) int64 { return int64(t.Sub(time.Unix(0, 0))) }
-
-// hash returns the block hashes of the first size bytes of a file.
-func (s *scan) hash(file io.Reader, size int64, hot bool) (string, error) {
-	from := file
-	var snapshot bytes.Buffer
-	if hot {
-		from = io.TeeReader(file, &snapshot)
-	}
-	blocks, err := scanner.Blocks(s.ctx, from, protocol.BlockSize(size), size, nil, false)
-	if err != nil {
-		return "", err
-	}
-	if last := blocks[len(blocks)-1]; last.Offset+int64(last.Size) != size {
-		return "", errChanged
-	}
-	for i := 0; hot && i < len(blocks); i++ {
-		s.engine.hot.Add(string(blocks[i].Hash), bytes.Clone(snapshot.Next(blocks[i].Size)))
-	}
-	return joinHashes(blocks), nil
 }
 
 // record enters the batch in the index. It makes the files durable first. Otherwise a power cut
