@@ -12,7 +12,7 @@
 //	wait.go     the peer announces the entry back, which proves that it has the file
 //
 // A removal takes the same way. replica/removals.go decides whether it may be announced, and
-// replica/order.go when a peer may apply it.
+// replica/order.go when a peer may apply it. unread.go delays it until a renamed file is hashed.
 //
 // Whether a change counts depends on who made it, and on which disk:
 //

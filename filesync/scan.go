@@ -110,14 +110,20 @@ func (s *session) scanChanges(large bool) error {
 	if large {
 		q, maxRest = &s.large, 10*time.Second
 	}
-	return q.run(s.ctx, maxRest, func(names map[string]scanFlags) error {
-		// The kernel also reports the files that this node installs. They need no hashing once
-		// the index has them.
-		s.writing.Lock()
-		next := scan{session: s, hashLarge: large}
-		s.writing.Unlock()
-		return next.run(names)
-	})
+	return q.run(s.ctx, maxRest, func(names map[string]scanFlags) error { return s.scanQueued(names, large) })
+}
+
+// scanQueued scans names from the queue of small or of large files.
+func (s *session) scanQueued(names map[string]scanFlags, large bool) error {
+	// The kernel also reports the files that this node installs. They need no hashing once the index
+	// has them.
+	s.writing.Lock()
+	next := scan{session: s, hashLarge: large}
+	s.writing.Unlock()
+	if large {
+		defer s.unread.forget(names)
+	}
+	return next.run(names)
 }
 
 // rescanRegularly scans the whole folder until the session ends. The interval may change any time.
@@ -292,6 +298,7 @@ func (s *scan) addIfChanged(f finding, file *os.File) (err error) {
 		return syscall.EFBIG
 	case f.isLarge() && !s.hashLarge:
 		s.forLarge[f.name] |= f.flags
+		s.unread.add(f.name, info)
 		return nil
 	case info.IsSymlink():
 		f.content.Kind, f.content.Data = replica.Symlink, info.Target

@@ -52,6 +52,7 @@ type session struct {
 	noteInnerOnce func() error
 
 	small, large queue    // names to scan
+	unread       unread   // the files in large
 	largeTodo    []string // names for the puller of large files; guarded by the folder's mu
 	unreadable   failures // of scans
 	unwritable   failures // of steps

@@ -1,0 +1,43 @@
+package filesync
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
+	"github.com/understudy-ha/understudy/filesync/tree"
+)
+
+// unread knows the files that wait in the queue of large files. One may move again each time before
+// its turn comes, so that no number of scans finds its new name. It is safe for concurrent use.
+type unread struct {
+	names sync.Map // the latest name, by unreadID
+}
+
+// unreadID stays the same when a file is renamed. The time tells it from one that reuses the inode.
+type unreadID struct {
+	inode   uint64
+	modTime int64
+}
+
+func (u *unread) add(name string, info tree.Info) {
+	u.names.Store(unreadID{info.ID.Inode, clampedUnixNano(info.ModTime)}, name)
+}
+
+// forget drops the files whose latest name a scan has visited.
+func (u *unread) forget(scanned map[string]scanFlags) {
+	for id, name := range u.names.Range {
+		if _, found := scanned[name.(string)]; found {
+			u.names.CompareAndDelete(id, name)
+		}
+	}
+}
+
+// withoutOldNames returns a copy of the removals, without those of files that are still unread
+// under another name. A peer would otherwise remove its only copy.
+func (u *unread) withoutOldNames(removals []*replica.Entry) []*replica.Entry {
+	return slices.DeleteFunc(slices.Clone(removals), func(e *replica.Entry) bool {
+		_, found := u.names.Load(unreadID{e.Inode, e.ModTime})
+		return found
+	})
+}
