@@ -92,8 +92,8 @@ func (a *archiver) isActive(epoch cluster.Epoch) bool {
 }
 
 // archive copies the complete segments that the archive lacks. It skips those that PostgreSQL has
-// deleted, and records that gap. Each call copies a timeline's history before its first segment,
-// because the repository may be a new one by now.
+// deleted or that are damaged, and records that gap. Each call copies a timeline's history before
+// its first segment, because the repository may be a new one by now.
 func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch backups.Branch, flushed wal.LSN) error {
 	repo, err := Open(a.host)
 	if err != nil {
@@ -108,10 +108,14 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 		defer cancel()
 		return repo.Database.Push(ctx, file)
 	}
-	skipped, hasHistory := false, wal.Timeline(1) // the first timeline needs none
+	skipped, cause, hasHistory := false, "", wal.Timeline(1) // the first timeline needs none
 	for s := branch.SegmentAt(from, a.size); s.End().LSN <= flushed && a.isActive(epoch); s = branch.SegmentAt(s.End().LSN, a.size) {
 		if _, err := os.Stat(a.pg.Backups.WALFile(s.Name())); errors.Is(err, fs.ErrNotExist) {
 			skipped = true
+			continue
+		}
+		if a.pg.Data.IsDamaged(s) {
+			skipped, cause = true, ", because "+s.Name()+" is damaged on "+a.self
 			continue
 		}
 		if s.Timeline != hasHistory {
@@ -136,9 +140,9 @@ func (a *archiver) archive(ctx context.Context, epoch cluster.Epoch, branch back
 			return err
 		}
 		if skipped {
-			a.journal(cluster.EventBackup, epoch, "the archive has a gap before WAL segment "+s.Name()+"; later times need a new backup of the database", nil)
+			a.journal(cluster.EventBackup, epoch, "the archive has a gap before WAL segment "+s.Name()+cause+"; later times need a new backup of the database", nil)
 		}
-		skipped = false
+		skipped, cause = false, ""
 		if err := a.keep(ctx, branch, s.End()); err != nil {
 			return err
 		}

@@ -142,6 +142,47 @@ func TestGapIsRecordedOnce(t *testing.T) {
 	}
 }
 
+// pgBackRest would refuse the first two segments for ever. It would accept the others, and only a
+// restore would fail on them.
+func TestDamagedSegmentsBecomeAGap(t *testing.T) {
+	t.Parallel()
+	n, ctx, events := newActiveNode(t, "127.71.4.231"), t.Context(), ""
+	n.journal = func(_ string, _ cluster.Epoch, message string, _ any) { events += message }
+	must(t, n.step(ctx))
+	older := n.pg.Backups.WALFile(backups.Branch{Timeline: 2}.SegmentAt(n.pg.Monitor.Observe(ctx).Position.LSN, n.size).Name())
+	n.fillSegment(t)
+	recycled, err := os.ReadFile(older)
+	must(t, err)
+	var damaged []backups.Segment
+	for _, damage := range []func(data []byte) []byte{
+		func(data []byte) []byte { clear(data[:512]); return data },
+		func([]byte) []byte { return nil },
+		func(data []byte) []byte { return data[:len(data)/2] },
+		func([]byte) []byte { return recycled },
+	} {
+		s := backups.Branch{Timeline: 2}.SegmentAt(n.pg.Monitor.Observe(ctx).Position.LSN, n.size)
+		n.fillSegment(t)
+		data, err := os.ReadFile(n.pg.Backups.WALFile(s.Name()))
+		must(t, err)
+		must(t, os.WriteFile(n.pg.Backups.WALFile(s.Name()), damage(data), 0o600))
+		damaged = append(damaged, s)
+	}
+	n.fillSegment(t)
+	n.update(t, func(*backups.State) {})
+	must(t, n.step(ctx))
+
+	archive, err := n.repo.Database.Segments(ctx, n.repo.mustList(t).Database, n.size)
+	must(t, err)
+	if len(archive) != 2 || archive[0].Name() != filepath.Base(older) || archive[1].Start != damaged[3].End().LSN {
+		t.Errorf("the archive has %v, want only the segments around %v", archive, damaged)
+	}
+	state, err := n.reg.Backups.Get(ctx)
+	must(t, err)
+	if state.Archive.Gap.IsZero() || !strings.Contains(events, damaged[3].Name()+" is damaged on a") {
+		t.Errorf("got the state %+v and the events %q, want a gap and its cause", state.Archive, events)
+	}
+}
+
 func TestBackupFailsWithoutHistory(t *testing.T) {
 	t.Parallel()
 	n := newActiveNode(t, "127.71.4.2")

@@ -9,6 +9,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -58,6 +59,22 @@ func (b *Backups) ReleaseWAL(ctx context.Context) error {
 
 // WALFile returns the path of a segment or a history file.
 func (b *Backups) WALFile(name string) string { return filepath.Join(b.cfg.DataDir, "pg_wal", name) }
+
+// IsDamaged reports whether the file of a complete segment has the wrong size, or does not begin
+// with that segment's first page. It checks no record. A file that cannot be read proves nothing.
+func (d *DataDir) IsDamaged(s backups.Segment) bool {
+	files, isDamaged := walFiles{filepath.Join(d.cfg.DataDir, "pg_wal"), s.Timeline, s.Size}, false
+	err := d.user.Do(func() error {
+		info, err := os.Stat(filepath.Join(files.dir, s.Name()))
+		if isDamaged = err == nil && info.Size() != int64(s.Size); err != nil || isDamaged {
+			return err
+		}
+		page, err := files.readPage(s.Name(), s.Start)
+		isDamaged = page == nil
+		return err
+	})
+	return err == nil && isDamaged
+}
 
 // LastCommit returns a text that changes with every commit.
 func (b *Backups) LastCommit(ctx context.Context) (mark string, err error) {
