@@ -198,18 +198,18 @@ func (p Point) recovery(progress func(string)) pgrepl.Recovery {
 	return pgrepl.Recovery{Command: pgbackrest.RestoreCommand, Env: p.repo.Database.Env(), Timeline: p.Branch.Timeline, History: p.history, Progress: progress}
 }
 
-// segments returns the archive, and the start of its last segment of the point's branch.
-func (p Point) segments(ctx context.Context, scratch *pgrepl.Scratch) (archive []backups.Segment, last wal.LSN, err error) {
+// segments returns the archive, and its last segment of the point's branch.
+func (p Point) segments(ctx context.Context, scratch *pgrepl.Scratch) (archive []backups.Segment, last backups.Segment, err error) {
 	control, err := scratch.Data.ControlData(ctx)
 	if err != nil {
-		return nil, 0, err
+		return nil, last, err
 	}
 	archive, err = p.repo.Database.Segments(ctx, p.Database, control.SegmentSize)
 	own := p.Branch.Own(archive)
 	if err != nil || len(own) == 0 {
-		return nil, 0, cmp.Or(err, errors.New("the archive has no WAL"))
+		return nil, last, cmp.Or(err, errors.New("the archive has no WAL"))
 	}
-	return archive, own[len(own)-1].Start, nil
+	return archive, own[len(own)-1], nil
 }
 
 // RestoreDatabase creates the database of this point in dir, on a new timeline. The caller must
@@ -244,7 +244,8 @@ func (p Point) replay(
 	if err != nil {
 		return nil, got, err
 	}
-	archive, last, err := p.segments(ctx, scratch)
+	archive, final, err := p.segments(ctx, scratch)
+	last := final.Start
 	gap, hasGap := p.gapIn(archive)
 	if hasGap {
 		last = gap.Last
@@ -264,6 +265,7 @@ func (p Point) replay(
 		scratch.Close()
 		return nil, got, err
 	}
+	got.ArchiveEnd = final.End().LSN
 	return scratch, got, nil
 }
 
@@ -342,5 +344,5 @@ func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir 
 	if err != nil {
 		return err
 	}
-	return scratch.RecoverAsStandby(ctx, p.recovery(progress), max(last, p.Base.Stop.LSN))
+	return scratch.RecoverAsStandby(ctx, p.recovery(progress), max(last.Start, p.Base.Stop.LSN))
 }

@@ -32,6 +32,10 @@ type Recovered struct {
 	ByLSN      bool      // the target was an LSN instead of a time
 	LacksRole  bool      // AdminRole cannot log in, as after a teardown
 
+	// ArchiveEnd is where the timeline's archived WAL ended before recovery. Whoever has listed the
+	// archive sets it.
+	ArchiveEnd wal.LSN
+
 	// HalfDropped names the databases that a DROP DATABASE has destroyed without a commit. Recovery
 	// to a time replays everything before the next commit, so the drop may be from after that time.
 	HalfDropped []string

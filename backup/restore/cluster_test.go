@@ -18,6 +18,7 @@ import (
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
@@ -121,10 +122,10 @@ func TestUndoWithoutTheLastCommits(t *testing.T) {
 	})
 	must(t, err)
 	from := &past{Host: h, point: backup.Point{At: now.Add(-time.Hour), Branch: backups.Branch{Timeline: 1}}}
-	lastCommit := now.Add(-2 * time.Hour)
-	must(t, from.checkArchived(ctx, state, lastCommit)) // the database was idle
+	got := pgrepl.Recovered{LastCommit: now.Add(-2 * time.Hour)}
+	must(t, from.checkArchived(ctx, state, got)) // the database was idle
 	must(t, h.update(ctx, 1000, func(*cluster.Restore) (*cluster.Restore, error) { return nil, nil }))
-	if err := from.checkArchived(ctx, state, lastCommit); err == nil || !strings.Contains(err.Error(), "a restore has replaced that database") {
+	if err := from.checkArchived(ctx, state, got); err == nil || !strings.Contains(err.Error(), "a restore has replaced that database") {
 		t.Errorf("got %v, want a refusal", err)
 	}
 }

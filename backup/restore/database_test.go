@@ -155,3 +155,22 @@ func TestArchiveCatchesUpAfterRecovery(t *testing.T) {
 	must(t, h.prepare(t, at))
 	h.count(t, "orders", 2)
 }
+
+// The repository's server was reverted, or this host has mounted an old copy. Consul still says
+// that every commit is archived.
+func TestRepositoryLacksTheEndOfTheArchive(t *testing.T) {
+	t.Parallel()
+	h := newBackedUp(t, "127.71.14.231")
+	h.execute(t, "create table orders as select 1")
+	h.archive(t)
+	h.execute(t, "insert into orders values (2)")
+	at := time.Now()
+	h.archive(t)
+	segments, err := filepath.Glob(filepath.Join(h.repo.Database.Path, "archive/*/*/*/*.zst"))
+	must(t, err)
+	must(t, os.Remove(segments[len(segments)-1]))
+	if err := h.prepare(t, at); err == nil || !strings.Contains(err.Error(), "check its mount") {
+		t.Errorf("got %v, want a refusal", err)
+		h.count(t, "orders", 2)
+	}
+}

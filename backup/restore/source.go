@@ -159,7 +159,7 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 	if p.Registry == nil || !got.OutOfWAL || p.point.IsDiscarded() { // no more of that WAL will come
 		return nil
 	}
-	return p.checkArchived(ctx, state, got.LastCommit)
+	return p.checkArchived(ctx, state, got)
 }
 
 // handleSubscriptions warns that the publishers' slots do not go back. Without a cluster it also
@@ -177,14 +177,19 @@ func (p *past) handleSubscriptions(ctx context.Context, scratch *pgrepl.Scratch,
 }
 
 // checkArchived is for a recovery that has run out of WAL. Either nothing was committed between
-// lastCommit and the requested time, or the archive lacks those commits. state must be from before
-// that recovery.
-func (p *past) checkArchived(ctx context.Context, state backups.State, lastCommit time.Time) error {
+// its last commit and the requested time, or the archive lacks those commits. state must be from
+// before that recovery. It proves nothing if this host has seen less WAL than was archived.
+func (p *past) checkArchived(ctx context.Context, state backups.State, got pgrepl.Recovered) error {
 	view, err := p.view(ctx)
 	if err != nil {
 		return err
 	}
-	known := []time.Time{state.ArchivedUntil(p.point.Branch, view, time.Now()), lastCommit, p.point.Base.Ended}
+	known := []time.Time{got.LastCommit, p.point.Base.Ended}
+	end, isOnBranch := p.point.Branch.Shared(state.Archive.End)
+	isShort := isOnBranch && got.ArchiveEnd < end
+	if !isShort {
+		known = append(known, state.ArchivedUntil(p.point.Branch, view, time.Now()))
+	}
 	archived := slices.MaxFunc(known, time.Time.Compare)
 	switch until := archived.Local().Format(time.RFC3339Nano); {
 	case !archived.Before(p.point.At):
@@ -192,6 +197,9 @@ func (p *past) checkArchived(ctx context.Context, state backups.State, lastCommi
 	case view.IsUndone(p.point.Branch.Timeline):
 		return fmt.Errorf("the archive has only the commits up to %[1]s, and a restore has replaced that database since. "+
 			"Any later commits are only in the database that it has kept. To restore without them, use --at %[1]s", until)
+	case isShort:
+		return fmt.Errorf("the archive has only the commits up to %[1]s, although the cluster has archived more WAL. The repository may be "+
+			"an old copy, so check its mount on this host. To restore without the later commits, use --at %[1]s", until)
 	default:
 		return fmt.Errorf("the archive has only the commits up to %[1]s. Fix the archiving, or go back further with --at %[1]s", until)
 	}
