@@ -182,6 +182,8 @@ func (c *Client) Forward(daemon string) http.Handler {
 		// By default, the start of the response closes the request's body. If the proxy still
 		// reads it, the proxy truncates the response.
 		_ = http.NewResponseController(w).EnableFullDuplex()
+		// In that mode, http.Server panics if it reaches the body's end only after the handler.
+		defer r.Body.Close()
 		proxy.ServeHTTP(w, r)
 	})
 }

@@ -1,6 +1,7 @@
 package api_test
 
 import (
+	"bufio"
 	"context"
 	"io"
 	"net"
@@ -54,6 +55,28 @@ func TestForwardKeepsAnEarlyAnswerWhole(t *testing.T) {
 	defer answer.Body.Close()
 	if n, err := io.Copy(io.Discard, answer.Body); err != nil || int(n) != 2*len(half) {
 		t.Errorf("read %d of %d bytes: %v", n, 2*len(half), err)
+	}
+}
+
+// Anybody can send a body to job-runner's paths. If the proxy leaves it unread, http.Server panics.
+func TestForwardKeepsTheConnectionAfterAnUnreadBody(t *testing.T) {
+	proxy := httptest.NewServer(api.NewSocketClient(filepath.Join(t.TempDir(), "missing")).Forward("job-runner"))
+	defer proxy.Close()
+	conn, err := net.Dial("tcp", proxy.Listener.Addr().String())
+	check(t, err)
+	defer conn.Close()
+	answers := bufio.NewReader(conn)
+	for i := range 3 {
+		_, err := io.WriteString(conn, "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
+		check(t, err)
+		answer, err := http.ReadResponse(answers, nil)
+		if err != nil {
+			t.Fatalf("request %d: %v", i+1, err)
+		}
+		check(t, answer.Body.Close())
+		if answer.StatusCode != http.StatusServiceUnavailable {
+			t.Errorf("request %d: got %s", i+1, answer.Status)
+		}
 	}
 }
 
