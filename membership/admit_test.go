@@ -76,6 +76,27 @@ func TestRepeatedJoinKeepsTheRecord(t *testing.T) {
 	}
 }
 
+// Two hosts with a token each can both read a view that lacks their name. If both were admitted,
+// they would share their policies in Consul, and a runner could get a manager's rights.
+func TestConcurrentJoinCannotReplaceAMember(t *testing.T) {
+	ctx := t.Context()
+	a, r := newAdmission(t, "127.10.14.171", cluster.Runner)
+	before, err := a.Registry.Store.View(ctx)
+	must(t, err)
+	manager := cluster.Node{Name: r.Node.Name, Address: r.Node.Address, Kind: cluster.Manager, Key: "aa"}
+	must(t, a.add(ctx, a.Registry, before, manager))
+
+	r.Node.Key = "bb"
+	if err := a.add(ctx, a.Registry, before, r.Node); err == nil || !strings.Contains(err.Error(), "in use by another member") {
+		t.Errorf("got %v, want the name refused", err)
+	}
+	after, err := a.Registry.Store.View(ctx)
+	must(t, err)
+	if got := after.Nodes[manager.Name]; !reflect.DeepEqual(got, manager) {
+		t.Errorf("got %+v, want %+v", got, manager)
+	}
+}
+
 // The replacement of a dead node must not join beside that node's vote.
 func TestJoinWaitsForAnUnfinishedRemoval(t *testing.T) {
 	const server = "127.10.14.79"

@@ -119,8 +119,8 @@ func (c *Store) modifyInfo(ctx context.Context, f func(*cluster.Info)) error {
 }
 
 // AddNode adds n as a member and deletes any tombstone of its name, in one transaction. If the name
-// exists at another address, the error wraps ErrNameTaken. An entry at the same address is
-// replaced. It must be this node's earlier attempt, as Tokens.Use rejects names in use.
+// exists with another address or key, the error wraps ErrNameTaken. Otherwise the entry is this
+// node's earlier attempt, and is replaced.
 func (c *Store) AddNode(ctx context.Context, n cluster.Node) error {
 	doing := "add node " + n.Name
 	for range casAttempts {
@@ -134,7 +134,7 @@ func (c *Store) AddNode(ctx context.Context, n cluster.Node) error {
 			if err := decode(old, &there); err != nil {
 				return err
 			}
-			if there.Address != n.Address {
+			if there.Address != n.Address || there.Key != n.Key {
 				return fmt.Errorf("%s: %w, at %s", doing, ErrNameTaken, there.Address)
 			}
 			index = old.ModifyIndex
