@@ -16,6 +16,7 @@
 //	prepare.go     sets a server up; conf.go has its settings, roles.go its roles
 //	preflight.go   what a server must be like before that; release.go undoes the set-up
 //	reload.go      changes settings; shared.go has those of all managers, limits.go raises limits
+//	               settingsreport.go reports the settings in effect, and the server's problems
 //	socket.go      finds settings that would keep daemons or clients from connecting
 //	overrides.go   finds the operator's settings that override ours
 //	hba.go         who may connect; rules.go keeps the operator's rules, managers.go who replicates
