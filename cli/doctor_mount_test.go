@@ -18,7 +18,8 @@ func managerWithRepository(repository string) *node.Host {
 		Record: node.Record{Node: cluster.Node{Kind: cluster.Manager}}}
 }
 
-// Neither Landlock nor nosymfollow keeps pgBackRest from writing to a device file in the repository.
+// Neither Landlock nor nosymfollow keeps pgBackRest from writing to a device file in the
+// repository.
 func TestDoctorNamesTheMissingOptionsOfTheRepository(t *testing.T) {
 	for want, mount := range map[string]unix.Statfs_t{
 		"without nosymfollow,nodev,nosuid,": {},

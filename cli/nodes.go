@@ -201,7 +201,7 @@ func (row *nodeRow) setChecks(health map[string]registry.CheckState) {
 	health = expireChecks(health)
 	for _, col := range columns {
 		if checks := col.checksOn(row.Kind); len(checks) > 0 {
-			row.Checks[col.name] = sumUp(health, checks)
+			row.Checks[col.name] = statusOfChecks(health, checks)
 		}
 	}
 }
@@ -218,8 +218,8 @@ func expireChecks(health map[string]registry.CheckState) map[string]registry.Che
 	return current
 }
 
-// sumUp returns OK if all checks pass, and FAIL if one fails or is missing.
-func sumUp(health map[string]registry.CheckState, checks []string) string {
+// statusOfChecks returns OK if all checks pass, and FAIL if one fails or is missing.
+func statusOfChecks(health map[string]registry.CheckState, checks []string) string {
 	for _, name := range checks {
 		if !health[name].OK {
 			return "FAIL"
@@ -251,7 +251,7 @@ func showNode(c *urfave.Context, o overview, name string) error {
 		var checks, options [][]string
 		for _, col := range columns {
 			for _, check := range col.checksOn(rows[i].Kind) {
-				checks = append(checks, []string{check, sumUp(health, []string{check}), health[check].Output})
+				checks = append(checks, []string{check, statusOfChecks(health, []string{check}), health[check].Output})
 			}
 		}
 		fmt.Fprintln(w)

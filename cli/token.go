@@ -72,7 +72,7 @@ func createToken(c *urfave.Context) error {
 		return err
 	}
 	id, secret := certs.NewSecret()
-	word, err := certs.EncodeToken(id, secret, pin)
+	token, err := certs.EncodeToken(id, secret, pin)
 	if err != nil {
 		return err
 	}
@@ -94,15 +94,15 @@ func createToken(c *urfave.Context) error {
 	}); err != nil {
 		return err
 	}
-	made := struct {
+	created := struct {
 		ID      string    `json:"id"`
 		Token   string    `json:"token"`
 		Expires time.Time `json:"expires"`
 		Address string    `json:"address"`
-	}{id, word, t.Expires, m.host.Record.Node.Address}
-	return show(c, made, func(w io.Writer) {
-		fmt.Fprintln(w, word)
-		fmt.Fprintf(c.App.ErrWriter, "Keep this token secret. On the new host, run this command and paste the token:\n  %s\n", joinHint(t, made.Address))
+	}{id, token, t.Expires, m.host.Record.Node.Address}
+	return show(c, created, func(w io.Writer) {
+		fmt.Fprintln(w, token)
+		fmt.Fprintf(c.App.ErrWriter, "Keep this token secret. On the new host, run this command and paste the token:\n  %s\n", joinHint(t, created.Address))
 	})
 }
 

@@ -84,7 +84,7 @@ func (m *member) waitForCatchUp(ctx context.Context, view cluster.View, active c
 	}
 	lacking := []string{"no node has answered"}
 	err = wait.Until(ctx, 250*time.Millisecond, func() (bool, error) {
-		if found := m.lacking(ctx, view, upTo, names); ctx.Err() == nil {
+		if found := m.describeLags(ctx, view, upTo, names); ctx.Err() == nil {
 			lacking = found
 		}
 		return len(lacking) == 0, nil
@@ -110,8 +110,8 @@ func currentLSN(ctx context.Context, report func() (cluster.Report, error)) (wal
 	return r.Position.LSN, err
 }
 
-// lacking describes each node that lacks files, or WAL up to upTo.
-func (m *member) lacking(ctx context.Context, view cluster.View, upTo wal.LSN, names []string) []string {
+// describeLags describes each node that lacks files, or WAL up to upTo.
+func (m *member) describeLags(ctx context.Context, view cluster.View, upTo wal.LSN, names []string) []string {
 	each := make([]string, len(names))
 	var all sync.WaitGroup
 	for i, name := range names {
@@ -119,7 +119,7 @@ func (m *member) lacking(ctx context.Context, view cluster.View, upTo wal.LSN, n
 			r, err := m.report(ctx, view.Nodes[name])
 			if err != nil {
 				each[i] = fmt.Sprintf("%s does not answer: %v", name, err)
-			} else if what := lacks(view.Nodes[name].Kind, r, upTo); what != "" {
+			} else if what := describeLag(view.Nodes[name].Kind, r, upTo); what != "" {
 				each[i] = name + " " + what
 			}
 		})
@@ -128,8 +128,8 @@ func (m *member) lacking(ctx context.Context, view cluster.View, upTo wal.LSN, n
 	return slices.DeleteFunc(each, func(s string) bool { return s == "" })
 }
 
-// lacks describes what a node lacks, or returns "".
-func lacks(kind cluster.Kind, r cluster.Report, upTo wal.LSN) string {
+// describeLag describes what a node lacks, or returns "".
+func describeLag(kind cluster.Kind, r cluster.Report, upTo wal.LSN) string {
 	switch {
 	case kind == cluster.Manager && !r.Open && !r.Streaming:
 		return fmt.Sprintf("is %s, and does not stream: %s", r.State, cmp.Or(r.Reason, "see 'understudy cluster status'"))

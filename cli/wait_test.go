@@ -41,7 +41,7 @@ func TestLacks(t *testing.T) {
 		"a runner":                         {cluster.Runner, cluster.Report{Files: cluster.FilesReport{Complete: cluster.Yes}}, ""},
 		"a runner that lacks a file":       {cluster.Runner, cluster.Report{Files: cluster.FilesReport{Complete: cluster.No}}, "every file"},
 	} {
-		if got := lacks(c.kind, c.r, 100); got == "" != (c.want == "") || !strings.Contains(got, c.want) {
+		if got := describeLag(c.kind, c.r, 100); got == "" != (c.want == "") || !strings.Contains(got, c.want) {
 			t.Errorf("%s: %q, want %q", name, got, c.want)
 		}
 	}

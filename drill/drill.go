@@ -102,7 +102,7 @@ func Run(ctx context.Context, o Options) (Report, error) {
 	if err == nil {
 		err = r.perform(ctx, view, from, to)
 	}
-	return r.report, errors.Join(err, r.step("drop the schema", func() error { return r.clean(ctx) }))
+	return r.report, errors.Join(err, r.step("drop the schema", func() error { return r.dropSchema(ctx) }))
 }
 
 func (r *run) step(name string, do func() error) error {
@@ -185,7 +185,7 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 	err = wait.Sleep(ctx, steadyPeriod)
 	for _, leg := range [][2]cluster.Node{{from, to}, {to, from}} {
 		if err == nil {
-			err = r.leg(ctx, leg[0], leg[1])
+			err = r.handOver(ctx, leg[0], leg[1])
 		}
 	}
 	stop()
@@ -197,8 +197,8 @@ func (r *run) perform(ctx context.Context, v cluster.View, from, to cluster.Node
 	return r.step("verify every row", func() error { return r.verify(ctx, targets, from.Name) })
 }
 
-// leg hands over once.
-func (r *run) leg(ctx context.Context, from, to cluster.Node) error {
+// handOver hands over once, and adds that leg to the report.
+func (r *run) handOver(ctx context.Context, from, to cluster.Node) error {
 	r.report.Legs = append(r.report.Legs, Leg{From: from.Name, To: to.Name})
 	l := &r.report.Legs[len(r.report.Legs)-1]
 	began := time.Now()
@@ -276,8 +276,8 @@ func (r *run) verify(ctx context.Context, targets map[string]probe.Target, activ
 	return err
 }
 
-// clean drops the schema on whichever node is active now.
-func (r *run) clean(ctx context.Context) error {
+// dropSchema drops the drill's schema on whichever node is active now.
+func (r *run) dropSchema(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), dropTimeout)
 	defer cancel()
 	var last error

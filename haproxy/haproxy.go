@@ -50,23 +50,23 @@ func ParsePort(s string) (Port, error) {
 }
 
 //go:embed *.cfg
-var texts embed.FS
+var templateFiles embed.FS
 
-var forms = template.Must(template.New("").Funcs(template.FuncMap{"join": join, "quote": quote}).ParseFS(texts, "*.cfg"))
+var templates = template.Must(template.New("").Funcs(template.FuncMap{"join": join, "quote": quote}).ParseFS(templateFiles, "*.cfg"))
 
 // Full returns the complete configuration. Its health checks notice a new active node within a
 // second.
-func (c Config) Full() (string, error) { return c.write("full.cfg") }
+func (c Config) Full() (string, error) { return c.render("full.cfg") }
 
 // Plain returns a minimal configuration that checks one path at HAProxy's default interval.
-func (c Config) Plain() (string, error) { return c.write("plain.cfg") }
+func (c Config) Plain() (string, error) { return c.render("plain.cfg") }
 
-func (c Config) write(form string) (string, error) {
+func (c Config) render(name string) (string, error) {
 	if err := c.check(); err != nil {
 		return "", err
 	}
 	var b strings.Builder
-	if err := forms.ExecuteTemplate(&b, form, c); err != nil {
+	if err := templates.ExecuteTemplate(&b, name, c); err != nil {
 		return "", fmt.Errorf("write configuration: %w", err)
 	}
 	return b.String(), nil

@@ -114,7 +114,7 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		isLeader: w.raft.has == cluster.Yes && w.raft.node == w.Node && now.Sub(w.raft.at) <= o.Stretch(freshFor),
 		active:   w.active.self,
 		standby:  w.active.peer,
-		since:    latest(w.raft.from, w.active.from),
+		since:    laterOf(w.raft.from, w.active.from),
 		moves:    w.moves,
 	}
 	fewerSince := map[string]time.Time{}
@@ -164,7 +164,7 @@ func (w *watcher) mayTransfer() bool {
 	return w.active.self || w.active.peer || len(w.fewerSince) > 0 || seesLoss
 }
 
-func latest(a, b time.Time) time.Time {
+func laterOf(a, b time.Time) time.Time {
 	if a.After(b) {
 		return a
 	}

@@ -182,7 +182,7 @@ func (a *attempt) drop(offset int64) {
 // follow waits until there is something that the database lacks.
 func (a *attempt) follow(ctx context.Context, have jobs.Follow) (r jobs.Reply) {
 	for began := time.Now(); wait.SleepOrWake(ctx, followEvery, a.done) == nil; {
-		r = a.news(have)
+		r = a.reply(have)
 		if len(r.Output.Data) > 0 || r.Progress != nil || r.Result.Outcome != "" || time.Since(began) > followFor {
 			break
 		}
@@ -190,7 +190,7 @@ func (a *attempt) follow(ctx context.Context, have jobs.Follow) (r jobs.Reply) {
 	return r
 }
 
-func (a *attempt) news(have jobs.Follow) (r jobs.Reply) {
+func (a *attempt) reply(have jobs.Follow) (r jobs.Reply) {
 	if a.hasEnded() { // first, so that the output and the progress are complete
 		r.Result = a.result
 	}
