@@ -183,7 +183,11 @@ func (c *Client) Forward(daemon string) http.Handler {
 		// reads it, the proxy truncates the response.
 		_ = http.NewResponseController(w).EnableFullDuplex()
 		// In that mode, http.Server panics if it reaches the body's end only after the handler.
-		defer r.Body.Close()
+		// Close reads the rest. But a caller that expects "100 Continue" may send none before the
+		// answer, and the server does not reuse its connection then.
+		if r.Header.Get("Expect") == "" || !r.ProtoAtLeast(1, 1) {
+			defer r.Body.Close()
+		}
 		proxy.ServeHTTP(w, r)
 	})
 }

@@ -80,6 +80,24 @@ func TestForwardKeepsTheConnectionAfterAnUnreadBody(t *testing.T) {
 	}
 }
 
+// With this header, a caller such as curl sends the body only when it is asked to.
+func TestForwardFailsWithoutWaitingForTheBody(t *testing.T) {
+	proxy := httptest.NewServer(api.NewSocketClient(filepath.Join(t.TempDir(), "missing")).Forward("job-runner"))
+	defer proxy.Close()
+	conn, err := net.Dial("tcp", proxy.Listener.Addr().String())
+	check(t, err)
+	defer conn.Close()
+	check(t, conn.SetDeadline(time.Now().Add(5*time.Second)))
+	_, err = io.WriteString(conn, "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n")
+	check(t, err)
+	answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
+	check(t, err)
+	defer answer.Body.Close()
+	if text, err := io.ReadAll(answer.Body); err != nil || !strings.Contains(string(text), "job-runner does not answer") {
+		t.Errorf("got %q, %v", text, err)
+	}
+}
+
 // The application calls from its own host. Waits from other hosts must not keep it waiting.
 func TestStrangersCannotBlockTheApplicationsWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
