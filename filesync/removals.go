@@ -36,7 +36,7 @@ func (s *session) confirmEarly() error {
 	if err := s.scanEarlierChanges(s.ctx); err != nil {
 		return err
 	}
-	unjudged = s.unread.withoutOldNames(unjudged)
+	unjudged = s.withoutOldNames(unjudged)
 	// Unlike decide, this wakes nobody if nothing is confirmed. It would wake its own caller.
 	s.writing.Lock()
 	defer s.writing.Unlock()
@@ -80,7 +80,7 @@ func (s *session) judgeRemovals(ctx context.Context, unjudged []*replica.Entry) 
 			return err
 		}
 	}
-	unjudged = s.unread.withoutOldNames(unjudged)
+	unjudged = s.withoutOldNames(unjudged)
 	return s.decide(func(r *replica.Replica) []*replica.Entry { return r.JudgeRemovals(unjudged, time.Now()) })
 }
 

@@ -20,6 +20,8 @@ type unreadID struct {
 	modTime int64
 }
 
+func unreadIDOf(e *replica.Entry) unreadID { return unreadID{e.Inode, e.ModTime} }
+
 func (u *unread) add(name string, info tree.Info) {
 	u.names.Store(unreadID{info.ID.Inode, clampedUnixNano(info.ModTime)}, name)
 }
@@ -34,10 +36,23 @@ func (u *unread) forget(scanned map[string]scanFlags) {
 }
 
 // withoutOldNames returns a copy of the removals, without those of files that are still unread
-// under another name. A peer would otherwise remove its only copy.
-func (u *unread) withoutOldNames(removals []*replica.Entry) []*replica.Entry {
-	return slices.DeleteFunc(slices.Clone(removals), func(e *replica.Entry) bool {
-		_, found := u.names.Load(unreadID{e.Inode, e.ModTime})
-		return found
-	})
+// under another name. A peer would otherwise remove its only copy. A file that has a name left in
+// the index does not wait, because it may get new hard links all the time.
+func (s *session) withoutOldNames(removals []*replica.Entry) []*replica.Entry {
+	waits := map[unreadID]bool{}
+	for _, e := range removals {
+		if _, found := s.unread.names.Load(unreadIDOf(e)); found {
+			waits[unreadIDOf(e)] = true
+		}
+	}
+	if len(waits) > 0 {
+		s.with(func(r *replica.Replica) {
+			for e := range r.All() {
+				if e.State == replica.Present {
+					delete(waits, unreadIDOf(e))
+				}
+			}
+		})
+	}
+	return slices.DeleteFunc(slices.Clone(removals), func(e *replica.Entry) bool { return waits[unreadIDOf(e)] })
 }
