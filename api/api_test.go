@@ -28,7 +28,7 @@ import (
 func TestMembersAreServed(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	c := api.NewClient(s.as(t, "n2"))
-	check(t, c.Ping(t.Context(), s.self))
+	must(t, c.Ping(t.Context(), s.self))
 	if _, unusable, err := c.Probe(t.Context(), s.self); unusable != "n2" || err != nil {
 		t.Errorf("probe: unusable leader %q, %v", unusable, err)
 	}
@@ -53,24 +53,24 @@ func TestMembersAreServed(t *testing.T) {
 	if l, err := c.LastWrite(t.Context(), s.self, 60); err != nil || l.At.Unix() != 60 {
 		t.Errorf("last write: %+v, %v", l, err)
 	}
-	if check(t, c.Force(t.Context(), s.self)); s.node.forced != 1 {
+	if must(t, c.Force(t.Context(), s.self)); s.node.forced != 1 {
 		t.Errorf("Force was called %d times, want once", s.node.forced)
 	}
-	check(t, c.Claim(t.Context(), s.self, election.Answer{Node: "n9", Partition: &cluster.Partition{Active: "n9"}}))
+	must(t, c.Claim(t.Context(), s.self, election.Answer{Node: "n9", Partition: &cluster.Partition{Active: "n9"}}))
 	if len(s.node.claims) != 1 || s.node.claims[0].Node != "n2" || s.node.claims[0].Partition == nil {
 		t.Errorf("claimed by %+v", s.node.claims)
 	}
-	check(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", Check: true}))
+	must(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", Check: true}))
 	if len(s.node.targets) != 1 || s.node.targets[0] != "n2?" {
 		t.Errorf("a check must not hand over, got the calls %v", s.node.targets)
 	}
 	s.node.targets = nil
-	check(t, c.Drill(t.Context(), s.self, true))
-	check(t, c.Drill(t.Context(), s.self, false))
+	must(t, c.Drill(t.Context(), s.self, true))
+	must(t, c.Drill(t.Context(), s.self, false))
 	if !slices.Equal(s.node.drilled, []bool{true, false}) {
 		t.Errorf("got the drill calls %v, want open and close", s.node.drilled)
 	}
-	check(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}))
+	must(t, c.SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2"}))
 	if len(s.node.targets) != 1 || s.node.targets[0] != "n2: asked for by an operator, on n2" || len(s.node.asked) != 1 || s.node.asked[0] != 8 {
 		t.Errorf("asked for %v, handed over to %v", s.node.asked, s.node.targets)
 	}
@@ -81,19 +81,19 @@ func TestDivergences(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	c := api.NewClient(s.as(t, "n2"))
 	var list []struct{ ID string }
-	check(t, c.Divergences(t.Context(), s.self, &list))
+	must(t, c.Divergences(t.Context(), s.self, &list))
 	if len(list) != 1 || list[0].ID != "d1" {
 		t.Errorf("list %+v", list)
 	}
 	f, err := c.DivergenceChanges(t.Context(), s.self, "d1")
-	check(t, err)
+	must(t, err)
 	defer f.Close()
 	text, err := io.ReadAll(f)
 	if err != nil || len(text) != 3*(maxBody/2) {
 		t.Errorf("%d bytes, %v", len(text), err)
 	}
 	short, err := c.DivergenceChanges(t.Context(), s.self, "short")
-	check(t, err)
+	must(t, err)
 	defer short.Close()
 	if _, err := io.ReadAll(short); !errors.Is(err, io.ErrUnexpectedEOF) {
 		t.Errorf("a truncated export: got %v, want ErrUnexpectedEOF", err)
@@ -127,9 +127,9 @@ func TestWhoIsRefused(t *testing.T) {
 	unnamed := s.as(t, "n2")
 	unnamed.GetClientCertificate = nil
 	pin, err := s.ca.Pin()
-	check(t, err)
+	must(t, err)
 	foreign, err := issueNodeCerts(t, newCA(t), "n2", "127.0.0.2").ClientTLS("127.0.0.1")
-	check(t, err)
+	must(t, err)
 	imposter := s.as(t, "n2") // trusts the right CA and shows a certificate of another
 	imposter.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 		return foreign.GetClientCertificate(nil)
@@ -157,28 +157,28 @@ func TestWhoIsRefused(t *testing.T) {
 	if len(s.node.asked)+len(s.node.offered)+len(s.node.targets)+len(s.node.confirmed)+len(s.node.claims)+s.node.forced != 0 {
 		t.Errorf("a refused request had an effect: %v, %v, %v, %v", s.node.asked, s.node.targets, s.node.confirmed, s.node.claims)
 	}
-	check(t, calls["report"](runner))
-	check(t, calls["set-active"](runner)) // operators may hand over from a runner
-	check(t, api.NewClient(s.as(t, "n2")).SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", SkipFiles: true}))
+	must(t, calls["report"](runner))
+	must(t, calls["set-active"](runner)) // operators may hand over from a runner
+	must(t, api.NewClient(s.as(t, "n2")).SetActive(t.Context(), s.self, api.SetActiveRequest{Node: "n2", SkipFiles: true}))
 }
 
 func TestJoinNeedsNoCertificate(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	pin, err := s.ca.Pin()
-	check(t, err)
+	must(t, err)
 	address := s.server.Listener.Addr().String()
 	out, err := api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1")).Join(t.Context(), address, api.JoinRequest{TokenID: "t1", Node: cluster.Node{Name: "n4"}})
 	if err != nil || out.Active != "n1" || out.GossipKey != "t1" {
 		t.Errorf("%+v, %v", out, err)
 	}
 	wrong, err := newCA(t).Pin()
-	check(t, err)
+	must(t, err)
 	if _, err := api.NewClient(certs.BootstrapTLS(wrong, "127.0.0.1")).Join(t.Context(), address, api.JoinRequest{Secret: "s"}); !errors.Is(err, certs.ErrWrongPin) {
 		t.Errorf("a join at a cluster with another CA: got %v, want ErrWrongPin", err)
 	}
 	s = serve(t, active(), admitter{api.Errorf(http.StatusForbidden, api.CodeToken, "the token has expired")})
 	pin, err = s.ca.Pin()
-	check(t, err)
+	must(t, err)
 	_, err = api.NewClient(certs.BootstrapTLS(pin, "127.0.0.1")).Join(t.Context(), s.server.Listener.Addr().String(), api.JoinRequest{})
 	expectError(t, err, 403, api.CodeToken)
 }
@@ -224,12 +224,12 @@ func TestBadRequests(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			req, err := http.NewRequest(c.method, "https://"+s.server.Listener.Addr().String()+"/api/v1/"+c.path, strings.NewReader(c.body))
-			check(t, err)
+			must(t, err)
 			resp, err := client.Do(req)
-			check(t, err)
+			must(t, err)
 			defer resp.Body.Close()
 			text, err := io.ReadAll(resp.Body)
-			check(t, err)
+			must(t, err)
 			var body map[string]string
 			if err := json.Unmarshal(text, &body); err != nil || len(body) != 2 || body["error_code"] != c.code || body["message"] == "" || resp.StatusCode != c.status {
 				t.Errorf("%d %s", resp.StatusCode, text)
@@ -266,9 +266,9 @@ func TestClientErrors(t *testing.T) {
 		})
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
+	must(t, err)
 	node := cluster.Node{Name: "n9", Address: "127.0.0.1", Ports: cluster.Ports{API: l.Addr().(*net.TCPAddr).Port}}
-	check(t, l.Close())
+	must(t, l.Close())
 	if err := api.NewClient(&tls.Config{}).Ping(t.Context(), node); err == nil || !strings.Contains(err.Error(), "n9 (127.0.0.1:") {
 		t.Errorf("error %v", err)
 	}
@@ -284,11 +284,11 @@ func TestAReportIsLimited(t *testing.T) {
 	node := &fakeNode{}
 	s := serve(t, node, nil)
 	conf, err := s.dirs["n2"].Clients()
-	check(t, err)
+	must(t, err)
 	client := api.NewMemberClient("127.0.0.2", conf)
 	node.report.History = make(wal.History, 10_000)
 	_, err = client.Report(t.Context(), s.self)
-	check(t, err)
+	must(t, err)
 	node.report.Reason = strings.Repeat("x", maxBody)
 	if _, err := client.Report(t.Context(), s.self); err == nil || !strings.Contains(err.Error(), "longer than") {
 		t.Errorf("got %v, want a refusal", err)
@@ -402,7 +402,7 @@ func TestAnswersAboutJobsAreLimited(t *testing.T) {
 		Progress: jobs.Progress{strings.Repeat("<", jobs.MaxProgress): nil}}
 	answer.Store(new(any(largest)))
 	_, err := client.Attempt(t.Context(), node, jobs.Order{})
-	check(t, err)
+	must(t, err)
 
 	answer.Store(new(any(jobs.Result{Detail: strings.Repeat("x", 5<<20)})))
 	_, err = client.Attempt(t.Context(), node, jobs.Order{})
@@ -416,7 +416,7 @@ func TestAnswersAboutJobsAreLimited(t *testing.T) {
 	// The job's user controls the local executor.
 	socket := filepath.Join(t.TempDir(), "executor")
 	l, err := net.Listen("unix", socket)
-	check(t, err)
+	must(t, err)
 	go func() { _ = server.Config.Serve(l) }()
 	defer l.Close()
 	_, err = api.NewExecutorClient(socket).Execute(t.Context(), jobs.Order{})

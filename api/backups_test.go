@@ -32,7 +32,7 @@ func TestBackupSessionEndsWithTheMembership(t *testing.T) {
 			t.Parallel()
 			s := serve(t, active(), admitter{})
 			session, err := clientOf(t, s.dirs["n2"]).BackupSession(t.Context(), s.self)
-			check(t, err)
+			must(t, err)
 			defer session.Close()
 			echo := func() error {
 				_, err := io.WriteString(session, "x")
@@ -41,7 +41,7 @@ func TestBackupSessionEndsWithTheMembership(t *testing.T) {
 				}
 				return err
 			}
-			check(t, echo())
+			must(t, echo())
 			c.meanwhile(s, t)
 			for end := time.Now().Add(3 * time.Second); err == nil && time.Now().Before(end); err = echo() {
 				time.Sleep(50 * time.Millisecond)
@@ -58,9 +58,9 @@ func TestBackupSessionOpensAfterANewCA(t *testing.T) {
 	t.Parallel()
 	s := serve(t, active(), admitter{})
 	member := clientOf(t, s.dirs["n2"])
-	check(t, member.Ping(t.Context(), s.self))
+	must(t, member.Ping(t.Context(), s.self))
 	s.replaceCA(t)
 	session, err := member.BackupSession(t.Context(), s.self)
-	check(t, err)
-	check(t, session.Close())
+	must(t, err)
+	must(t, session.Close())
 }

@@ -43,9 +43,9 @@ func TestWitnessGetsNoConfiguration(t *testing.T) {
 func TestConfigurationComesOnlyFromManagers(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	conf, err := s.dirs["n2"].ManagerClients()
-	check(t, err)
+	must(t, err)
 	_, err = api.NewMemberClient("", conf).NewerConfig(t.Context(), s.self, nil)
-	check(t, err)
+	must(t, err)
 	for kind, why := range map[cluster.Kind]string{cluster.Runner: "certificate of a runner", cluster.Witness: "doesn't contain any IP SANs"} {
 		renew(t, s.ca, s.dirs["n1"], "n1", "127.0.0.1", kind)
 		got, err := api.NewMemberClient("", conf).NewerConfig(t.Context(), s.self, nil)
@@ -63,7 +63,7 @@ func TestWitnessGetsNoJobs(t *testing.T) {
 		_, log := c.JobLog(t.Context(), s.self, jobs.Cursor{ID: 1})
 		return []error{history, log}
 	}
-	check(t, errors.Join(append(calls("n2"), calls("n4")...)...))
+	must(t, errors.Join(append(calls("n2"), calls("n4")...)...))
 	renew(t, s.ca, s.dirs["n2"], "n2", "127.0.0.2", cluster.Witness)
 	for _, kind := range []cluster.Kind{cluster.Runner, cluster.Manager, cluster.Witness} {
 		record := s.view.Nodes["n2"]
@@ -74,7 +74,7 @@ func TestWitnessGetsNoJobs(t *testing.T) {
 		}
 	}
 	_, err := clientOf(t, s.dirs["n2"]).JobSummaries(t.Context(), s.self) // only names and numbers
-	check(t, err)
+	must(t, err)
 }
 
 // lagging is a file-sync with one standby that has the files.
@@ -92,7 +92,7 @@ func forwardToFiles(t *testing.T, f api.Files) http.Handler {
 	t.Helper()
 	socket := "@understudy-test-" + rand.Text()
 	l, err := net.Listen("unix", socket)
-	check(t, err)
+	must(t, err)
 	server := &httptest.Server{Listener: l, Config: &http.Server{Handler: api.FilesHandler(f), ReadHeaderTimeout: time.Second}}
 	server.Start()
 	t.Cleanup(server.Close)
@@ -108,7 +108,7 @@ func TestWitnessWaitsForFilesWithoutTheirNames(t *testing.T) {
 	s.view.Nodes["n2"] = record
 	for name, getsNames := range map[string]bool{"n2": false, "n4": true} {
 		c := clientOf(t, s.dirs[name])
-		check(t, c.WaitFiles(t.Context(), s.self, cluster.FilesWait{Count: 1}))
+		must(t, c.WaitFiles(t.Context(), s.self, cluster.FilesWait{Count: 1}))
 		err := c.WaitFiles(t.Context(), s.self, cluster.FilesWait{Count: 2})
 		expectError(t, err, 504, api.CodeTimeout)
 		if strings.Contains(fmt.Sprint(err), "payroll") != getsNames {

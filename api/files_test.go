@@ -34,7 +34,7 @@ func (b *lateEOF) Read(p []byte) (int, error) {
 func TestForwardKeepsAnEarlyAnswerWhole(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", socket)
-	check(t, err)
+	must(t, err)
 	defer l.Close()
 	half := strings.Repeat("x", 1<<16)
 	go http.Serve(l, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -51,7 +51,7 @@ func TestForwardKeepsAnEarlyAnswerWhole(t *testing.T) {
 	defer proxy.Close()
 
 	answer, err := http.Post(proxy.URL, "application/json", strings.NewReader("{}"))
-	check(t, err)
+	must(t, err)
 	defer answer.Body.Close()
 	if n, err := io.Copy(io.Discard, answer.Body); err != nil || int(n) != 2*len(half) {
 		t.Errorf("read %d of %d bytes: %v", n, 2*len(half), err)
@@ -63,17 +63,17 @@ func TestForwardKeepsTheConnectionAfterAnUnreadBody(t *testing.T) {
 	proxy := httptest.NewServer(api.NewSocketClient(filepath.Join(t.TempDir(), "missing")).Forward("job-runner"))
 	defer proxy.Close()
 	conn, err := net.Dial("tcp", proxy.Listener.Addr().String())
-	check(t, err)
+	must(t, err)
 	defer conn.Close()
 	answers := bufio.NewReader(conn)
 	for i := range 3 {
 		_, err := io.WriteString(conn, "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
-		check(t, err)
+		must(t, err)
 		answer, err := http.ReadResponse(answers, nil)
 		if err != nil {
 			t.Fatalf("request %d: %v", i+1, err)
 		}
-		check(t, answer.Body.Close())
+		must(t, answer.Body.Close())
 		if answer.StatusCode != http.StatusServiceUnavailable {
 			t.Errorf("request %d: got %s", i+1, answer.Status)
 		}
@@ -85,13 +85,13 @@ func TestForwardFailsWithoutWaitingForTheBody(t *testing.T) {
 	proxy := httptest.NewServer(api.NewSocketClient(filepath.Join(t.TempDir(), "missing")).Forward("job-runner"))
 	defer proxy.Close()
 	conn, err := net.Dial("tcp", proxy.Listener.Addr().String())
-	check(t, err)
+	must(t, err)
 	defer conn.Close()
-	check(t, conn.SetDeadline(time.Now().Add(5*time.Second)))
+	must(t, conn.SetDeadline(time.Now().Add(5*time.Second)))
 	_, err = io.WriteString(conn, "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n")
-	check(t, err)
+	must(t, err)
 	answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
-	check(t, err)
+	must(t, err)
 	defer answer.Body.Close()
 	if text, err := io.ReadAll(answer.Body); err != nil || !strings.Contains(string(text), "job-runner does not answer") {
 		t.Errorf("got %q, %v", text, err)

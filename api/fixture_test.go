@@ -23,7 +23,7 @@ import (
 func newCA(t *testing.T) certs.Dir {
 	t.Helper()
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
-	check(t, d.NewCA("c1"))
+	must(t, d.NewCA("c1"))
 	return d
 }
 
@@ -32,7 +32,7 @@ func issueNodeCerts(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 	t.Helper()
 	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
 	csr, err := d.Request(name, ip)
-	check(t, err)
+	must(t, err)
 	kind := cluster.Manager
 	if name == "n4" {
 		kind = cluster.Runner
@@ -41,10 +41,10 @@ func issueNodeCerts(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 		kind = cluster.Witness
 	}
 	cert, err := ca.Sign(csr, name, ip, kind)
-	check(t, err)
+	must(t, err)
 	text, err := ca.CA()
-	check(t, err)
-	check(t, d.Install(text, cert))
+	must(t, err)
+	must(t, d.Install(text, cert))
 	return d
 }
 
@@ -103,11 +103,11 @@ func serveAs(t *testing.T, ca certs.Dir, node *fakeNode, admit api.Admitter) *se
 	}
 	for name, kind := range map[string]cluster.Kind{"n1": cluster.Manager, "n2": cluster.Manager, "n4": cluster.Runner} {
 		key, err := s.dirs[name].KeyID()
-		check(t, err)
+		must(t, err)
 		s.view.Nodes[name] = cluster.Node{Name: name, Address: "127.0.0.2", Kind: kind, Key: key}
 	}
 	conf, err := s.dirs["n1"].ServerTLS()
-	check(t, err)
+	must(t, err)
 	s.server = httptest.NewUnstartedServer(api.Handler(api.Backend{
 		HasUntrustedCA: s.dirs["n1"].UntrustedCACheck(), Backups: echoSessions{},
 		Node: node, Voter: node, Admit: admit, Caller: certs.Peer, Divergences: exports{}, Certificates: signer{ca: ca},
@@ -135,7 +135,7 @@ func (s *service) currentView() cluster.View {
 func (s *service) as(t *testing.T, name string) *tls.Config {
 	t.Helper()
 	conf, err := s.dirs[name].ClientTLS("127.0.0.1")
-	check(t, err)
+	must(t, err)
 	return conf
 }
 

@@ -27,18 +27,18 @@ import (
 func renew(t *testing.T, ca, d certs.Dir, name, ip string, kind cluster.Kind) {
 	t.Helper()
 	csr, err := d.Request(name, ip)
-	check(t, err)
+	must(t, err)
 	cert, err := ca.Sign(csr, name, ip, kind)
-	check(t, err)
+	must(t, err)
 	trusted, err := d.CA()
-	check(t, err)
-	check(t, d.Install(trusted, cert))
+	must(t, err)
+	must(t, d.Install(trusted, cert))
 }
 
 func clientOf(t *testing.T, d certs.Dir) *api.Client {
 	t.Helper()
 	conf, err := d.Clients()
-	check(t, err)
+	must(t, err)
 	return api.NewMemberClient("", conf)
 }
 
@@ -54,17 +54,17 @@ func TestRunnerGetsOnlyItsOwnCertificate(t *testing.T) {
 	runner := clientOf(t, s.dirs["n4"])
 	sign := func(name string) ([]byte, error) {
 		csr, err := s.dirs["n4"].Request(name, "127.0.0.2")
-		check(t, err)
+		must(t, err)
 		return runner.Sign(t.Context(), s.self, csr)
 	}
 	if _, err := sign("n2"); err == nil {
 		t.Error("the runner got the certificate of a manager")
 	}
 	text, err := sign("n4")
-	check(t, err)
+	must(t, err)
 	block, _ := pem.Decode(text)
 	cert, err := x509.ParseCertificate(block.Bytes)
-	check(t, err)
+	must(t, err)
 	if got := cert.Subject.String(); got != "CN=n4,OU=runner" {
 		t.Errorf("its renewed certificate is for %s", got)
 	}
@@ -77,7 +77,7 @@ func TestStolenCAKeyMakesNoMember(t *testing.T) {
 	t.Run("as a client", func(t *testing.T) {
 		forged := issueNodeCerts(t, s.ca, "n2", "127.0.0.2")
 		csr, err := forged.Request("n2", "127.0.0.2")
-		check(t, err)
+		must(t, err)
 		_, err = clientOf(t, forged).Sign(t.Context(), s.self, csr)
 		expectError(t, err, 403, api.CodeRemoved)
 	})
@@ -102,33 +102,33 @@ func (s *service) replaceCA(t *testing.T) {
 	t.Helper()
 	next := newCA(t)
 	oldPEM, err := s.ca.CA()
-	check(t, err)
+	must(t, err)
 	nextPEM, err := next.CA()
-	check(t, err)
+	must(t, err)
 	// The server comes last, so that it refuses the old CA only when its client is ready.
 	for _, n := range [][2]string{{"n2", "127.0.0.2"}, {"n1", "127.0.0.1"}} {
 		name, ip := n[0], n[1]
-		check(t, s.dirs[name].Trust(slices.Concat(nextPEM, oldPEM), nil))
+		must(t, s.dirs[name].Trust(slices.Concat(nextPEM, oldPEM), nil))
 		renew(t, next, s.dirs[name], name, ip, cluster.Manager)
-		check(t, s.dirs[name].Trust(nextPEM, nil))
+		must(t, s.dirs[name].Trust(nextPEM, nil))
 	}
 }
 
 func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
 	s := serve(t, active(), admitter{})
 	stolen, err := s.dirs["n2"].Pair()
-	check(t, err)
+	must(t, err)
 	thief := api.NewClient(&tls.Config{Certificates: []tls.Certificate{stolen}, InsecureSkipVerify: true})
 	member := clientOf(t, s.dirs["n2"])
-	check(t, thief.Ping(t.Context(), s.self))
-	check(t, member.Ping(t.Context(), s.self))
+	must(t, thief.Ping(t.Context(), s.self))
+	must(t, member.Ping(t.Context(), s.self))
 	s.replaceCA(t)
 
 	if err := thief.Force(t.Context(), s.self); err == nil || s.node.forced > 0 {
 		t.Fatalf("the certificate of the old CA still works: %v", err)
 	}
 	// A member notices nothing, so no election and no lease depends on the rotation.
-	check(t, member.Force(t.Context(), s.self))
+	must(t, member.Force(t.Context(), s.self))
 	if s.node.forced != 1 {
 		t.Errorf("one request was carried out %d times", s.node.forced)
 	}
@@ -148,16 +148,16 @@ func (s *service) remove(*testing.T) {
 func (s *service) withhold(t *testing.T, path string, in any) (finish func() int) {
 	t.Helper()
 	body, err := json.Marshal(in)
-	check(t, err)
+	must(t, err)
 	conn, err := tls.Dial("tcp", s.server.Listener.Addr().String(), s.as(t, "n2"))
-	check(t, err)
+	must(t, err)
 	t.Cleanup(func() { conn.Close() })
 	replies := bufio.NewReader(conn)
 	send := func(text string) int {
 		_, err := io.WriteString(conn, text)
-		check(t, err)
+		must(t, err)
 		resp, err := http.ReadResponse(replies, nil)
-		check(t, err)
+		must(t, err)
 		defer resp.Body.Close()
 		return resp.StatusCode
 	}
@@ -188,7 +188,7 @@ func TestWithheldBodyIsCheckedAgain(t *testing.T) {
 			s := serve(t, active(), admitter{})
 			s.files = forwardToReader(t)
 			csr, err := s.dirs["n2"].Request("n2", "127.0.0.2")
-			check(t, err)
+			must(t, err)
 			requests := map[string]func() int{
 				"sign":    s.withhold(t, "certificates/sign", api.SignRequest{CSR: csr}),
 				"config":  s.withhold(t, "config", api.ConfigRequest{}),
@@ -209,7 +209,7 @@ func forwardToReader(t *testing.T) http.Handler {
 	t.Helper()
 	socket := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", socket)
-	check(t, err)
+	must(t, err)
 	t.Cleanup(func() { l.Close() })
 	go http.Serve(l, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) }))
 	return api.NewSocketClient(socket).Forward("file-sync")
@@ -240,7 +240,7 @@ func TestAWaitEndsWithTheMembership(t *testing.T) {
 			s, files := serve(t, active(), admitter{}), stuck{began: make(chan struct{}, 1)}
 			s.files = forwardToFiles(t, files)
 			stolen, err := s.dirs["n2"].Pair()
-			check(t, err)
+			must(t, err)
 			thief := api.NewClient(&tls.Config{Certificates: []tls.Certificate{stolen}, InsecureSkipVerify: true})
 			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 			defer cancel()
@@ -267,7 +267,7 @@ func TestAMembersWaitOutlastsANewCA(t *testing.T) {
 	select {
 	case <-files.began: // on a new connection
 		close(files.release)
-		check(t, <-result)
+		must(t, <-result)
 	case err := <-result:
 		t.Fatalf("the wait has ended: %v", err)
 	}

@@ -56,10 +56,10 @@ func openPort(t *testing.T, secure bool) *port {
 	if secure {
 		p.ca = newCA(t)
 		conf, err := issueNodeCerts(t, p.ca, "n1", "10.0.0.1").ServerTLS()
-		check(t, err)
+		must(t, err)
 		p.n2 = issueNodeCerts(t, p.ca, "n2", memberAddress)
 		n2.Key, err = p.n2.KeyID()
-		check(t, err)
+		must(t, err)
 		server.TLS = conf.Clone()
 		server.TLS.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 			p.hellos.Add(1)
@@ -143,7 +143,7 @@ func (p *port) caller(from, node string) *caller {
 			dir = issueNodeCerts(p.t, p.ca, node, memberAddress)
 		}
 		conf, err := dir.ClientTLS("10.0.0.1")
-		check(p.t, err)
+		must(p.t, err)
 		c.url, transport.TLSClientConfig = "https://10.0.0.1", conf
 	}
 	c.client.Transport = transport
@@ -318,10 +318,10 @@ func TestStrangersCannotFloodTheLog(t *testing.T) {
 // hugeCertificate has a URI that Go cannot parse, and quotes in its error.
 func hugeCertificate(t *testing.T) *tls.Certificate {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	check(t, err)
+	must(t, err)
 	cert := &x509.Certificate{URIs: []*url.URL{{Opaque: strings.Repeat("\x01", 20_000)}}}
 	der, err := x509.CreateCertificate(rand.Reader, cert, cert, key.Public(), key)
-	check(t, err)
+	must(t, err)
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
 }
 
@@ -330,7 +330,7 @@ func TestStrangersCannotFillTheDisk(t *testing.T) {
 		p, cert := openPort(t, true), hugeCertificate(t)
 		for range 30 {
 			c := p.dial(strangerAddress(0))
-			check(t, c.SetDeadline(time.Now().Add(time.Second))) // both ends of the pipe may write
+			must(t, c.SetDeadline(time.Now().Add(time.Second))) // both ends of the pipe may write
 			_, _ = tls.Client(c, &tls.Config{
 				InsecureSkipVerify:   true,
 				GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil },
@@ -348,7 +348,7 @@ func TestStrangersCannotFillTheDisk(t *testing.T) {
 // startImpostor answers one connection with cert, and returns its port.
 func startImpostor(t *testing.T, cert *tls.Certificate) int {
 	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{*cert}})
-	check(t, err)
+	must(t, err)
 	t.Cleanup(func() { l.Close() })
 	go func() {
 		if c, err := l.Accept(); err == nil {
@@ -374,10 +374,10 @@ func TestImpostorCannotMakeErrorsLong(t *testing.T) {
 // A witness is verified by its name. The error lists the names that the certificate has instead.
 func TestImpostorCannotSteerATerminal(t *testing.T) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	check(t, err)
+	must(t, err)
 	cert := &x509.Certificate{DNSNames: []string{"\x1b[2J\nforged"}, NotAfter: time.Now().Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, cert, cert, key.Public(), key)
-	check(t, err)
+	must(t, err)
 	n := cluster.Node{Name: "w", Kind: cluster.Witness, Address: "127.0.0.1"}
 	n.Ports.API = startImpostor(t, &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
 	err = clientOf(t, issueNodeCerts(t, newCA(t), "n1", "127.0.0.1")).Ping(t.Context(), n)
@@ -391,7 +391,7 @@ func TestImpostorCannotSteerATerminal(t *testing.T) {
 func TestStrangersCannotSendCertificateMazes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		key, err := ecdsa.GenerateKey(elliptic.P521(), rand.Reader)
-		check(t, err)
+		must(t, err)
 		maze := &tls.Certificate{PrivateKey: key}
 		for i := range 7 {
 			cert := &x509.Certificate{
@@ -399,7 +399,7 @@ func TestStrangersCannotSendCertificateMazes(t *testing.T) {
 				IsCA: true, BasicConstraintsValid: true, MaxPathLen: -1, NotAfter: time.Now().Add(time.Hour),
 			}
 			der, err := x509.CreateCertificate(rand.Reader, cert, cert, key.Public(), key)
-			check(t, err)
+			must(t, err)
 			maze.Certificate = append(maze.Certificate, der)
 		}
 		p := openPort(t, true)
@@ -417,9 +417,9 @@ func TestServerRefusesForgedCertificates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := openPort(t, true)
 		member, err := p.n2.Pair()
-		check(t, err)
+		must(t, err)
 		foreign, err := issueNodeCerts(t, newCA(t), "n2", memberAddress).Pair()
-		check(t, err)
+		must(t, err)
 		for name, cert := range map[string]tls.Certificate{
 			"of another CA":                foreign,
 			"a member's, without its key":  {Certificate: member.Certificate, PrivateKey: foreign.PrivateKey},

@@ -38,11 +38,11 @@ func TestActiveIsFoundFromAnyNode(t *testing.T) {
 	} {
 		n.active = c.active
 		req, err := http.NewRequest(c.method, c.url, nil)
-		check(t, err)
+		must(t, err)
 		resp, err := secure.Client().Transport.RoundTrip(req)
-		check(t, err)
+		must(t, err)
 		body, err := io.ReadAll(resp.Body)
-		check(t, err)
+		must(t, err)
 		resp.Body.Close()
 		if to := resp.Header.Get("Location"); resp.StatusCode != c.status || to != c.to {
 			t.Errorf("%s %s: %d, Location %q; want %d, %q", c.method, c.url, resp.StatusCode, to, c.status, c.to)
@@ -77,7 +77,7 @@ func TestCommandsAreRedirected(t *testing.T) {
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: conf}}
 	defer client.CloseIdleConnections()
 	resp, err := client.Post("https://"+second.server.Listener.Addr().String()+"/api/v1/set-active", "application/json", strings.NewReader(`{"node": "n2"}`))
-	check(t, err)
+	must(t, err)
 	resp.Body.Close()
 	if resp.StatusCode != 200 || len(first.node.targets) != 1 || !strings.HasPrefix(first.node.targets[0], "n2: ") || len(second.node.targets) != 0 {
 		t.Errorf("status %d; the active node got %v and the standby %v, want one request on the active node", resp.StatusCode, first.node.targets, second.node.targets)

@@ -87,7 +87,7 @@ func (n *fakeNode) MayHandOver(_ context.Context, target string) error {
 	return n.err
 }
 
-func check(t *testing.T, err error) {
+func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -142,11 +142,11 @@ func TestStatusCodes(t *testing.T) {
 			} {
 				for _, method := range []string{http.MethodGet, http.MethodHead} {
 					req, err := http.NewRequest(method, server.URL+path, nil)
-					check(t, err)
+					must(t, err)
 					resp, err := http.DefaultClient.Do(req)
-					check(t, err)
+					must(t, err)
 					body, err := io.ReadAll(resp.Body)
-					check(t, err)
+					must(t, err)
 					resp.Body.Close()
 					if resp.StatusCode != want {
 						t.Errorf("%s %s: %d, want %d", method, path, resp.StatusCode, want)
@@ -177,7 +177,7 @@ func TestStatusBody(t *testing.T) {
 		w := httptest.NewRecorder()
 		api.StatusHandler(c.node, api.StatusOptions{}).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/status", nil))
 		var got api.Status
-		check(t, json.Unmarshal(w.Body.Bytes(), &got))
+		must(t, json.Unmarshal(w.Body.Bytes(), &got))
 		if len(got.Services) != len(c.node.report.Services) {
 			t.Errorf("services %v", got.Services)
 		}
@@ -199,9 +199,9 @@ func TestStatusMethods(t *testing.T) {
 			http.MethodOptions: 200, http.MethodPost: 405, http.MethodPut: 405, http.MethodDelete: 405,
 		} {
 			req, err := http.NewRequest(method, server.URL+path, nil)
-			check(t, err)
+			must(t, err)
 			resp, err := http.DefaultClient.Do(req)
-			check(t, err)
+			must(t, err)
 			resp.Body.Close()
 			if resp.StatusCode != want || resp.Header.Get("Allow") != "GET, HEAD, OPTIONS" {
 				t.Errorf("%s %s: %d, Allow %q", method, path, resp.StatusCode, resp.Header.Get("Allow"))
@@ -242,11 +242,11 @@ func TestStatusOverOldHTTP(t *testing.T) {
 		defer server.Close()
 		for _, request := range []string{"GET /status HTTP/1.0\r\n\r\n", "HEAD /status HTTP/1.0\r\n\r\n", "OPTIONS /status HTTP/1.0\r\n\r\n"} {
 			conn, err := net.Dial("tcp", server.Listener.Addr().String())
-			check(t, err)
+			must(t, err)
 			_, err = io.WriteString(conn, request)
-			check(t, err)
+			must(t, err)
 			line, err := bufio.NewReader(conn).ReadString('\n')
-			check(t, err)
+			must(t, err)
 			conn.Close()
 			want := c.want
 			if strings.HasPrefix(request, "OPTIONS") {
@@ -268,12 +268,12 @@ func TestStatusBasicAuth(t *testing.T) {
 	}{{"lb", "se:cret", 200}, {"lb", "secret", 401}, {"", "", 401}, {"lb", "", 401}, {"other", "se:cret", 401}} {
 		for _, path := range []string{"/status", "/live"} {
 			req, err := http.NewRequest(http.MethodGet, server.URL+path, nil)
-			check(t, err)
+			must(t, err)
 			if c.user != "" {
 				req.SetBasicAuth(c.user, c.password)
 			}
 			resp, err := http.DefaultClient.Do(req)
-			check(t, err)
+			must(t, err)
 			resp.Body.Close()
 			if resp.StatusCode != c.want || (c.want == 401) != (resp.Header.Get("WWW-Authenticate") != "") {
 				t.Errorf("%s:%s asks %s: %d", c.user, c.password, path, resp.StatusCode)
@@ -281,7 +281,7 @@ func TestStatusBasicAuth(t *testing.T) {
 		}
 	}
 	resp, err := http.Get(server.URL + "/files/wait")
-	check(t, err)
+	must(t, err)
 	resp.Body.Close()
 	if resp.StatusCode != 401 {
 		t.Errorf("/files/wait without the password: %d", resp.StatusCode)

@@ -33,9 +33,9 @@ func witnessPosesAsManager(t *testing.T, address string) {
 	ca := newCA(t)
 	own := issueNodeCerts(t, ca, "w", "127.0.0.3")
 	conf, err := own.ServerTLS()
-	check(t, err)
+	must(t, err)
 	l, err := tls.Listen("tcp", address+":0", conf)
-	check(t, err)
+	must(t, err)
 	var requests atomic.Int32
 	server := &httptest.Server{Listener: l, Config: &http.Server{
 		Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { requests.Add(1) }), ErrorLog: log.New(io.Discard, "", 0),
@@ -43,13 +43,13 @@ func witnessPosesAsManager(t *testing.T, address string) {
 	server.Start()
 	defer server.Close()
 	key, err := own.KeyID()
-	check(t, err)
+	must(t, err)
 	clients, err := issueNodeCerts(t, ca, "n1", "127.0.0.1").Clients()
-	check(t, err)
+	must(t, err)
 	manager := api.NewMemberClient("127.0.0.1", clients)
 
 	n := cluster.Node{Name: "w", Kind: cluster.Witness, Address: address, Key: key, Ports: cluster.Ports{API: l.Addr().(*net.TCPAddr).Port}}
-	check(t, manager.Ping(t.Context(), n))
+	must(t, manager.Ping(t.Context(), n))
 	if err := manager.Force(t.Context(), n); err == nil || !strings.Contains(err.Error(), "w is a witness") {
 		t.Errorf("a request for a database: got %v, want a refusal", err)
 	}
@@ -68,7 +68,7 @@ func TestWitnessRenewsOnlyAsAWitness(t *testing.T) {
 	ca := newCA(t)
 	own := issueNodeCerts(t, ca, "w", "127.0.0.3")
 	key, err := own.KeyID()
-	check(t, err)
+	must(t, err)
 	caller := cluster.Node{Name: "w", Kind: cluster.Witness, Key: key}
 	reads, forgedRead := 0, 2
 	handler := api.Handler(api.Backend{
@@ -82,22 +82,22 @@ func TestWitnessRenewsOnlyAsAWitness(t *testing.T) {
 		},
 	})
 	csr, err := own.Request("w", "127.0.0.3")
-	check(t, err)
+	must(t, err)
 	body, err := json.Marshal(api.SignRequest{CSR: csr})
-	check(t, err)
+	must(t, err)
 	sign := func() *httptest.ResponseRecorder {
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/api/v1/certificates/sign", bytes.NewReader(body)))
 		return w
 	}
 	var reply api.SignReply
-	check(t, json.Unmarshal(sign().Body.Bytes(), &reply))
+	must(t, json.Unmarshal(sign().Body.Bytes(), &reply))
 	block, _ := pem.Decode(reply.Certificate)
 	if block == nil {
 		t.Fatal("the witness got no certificate")
 	}
 	cert, err := x509.ParseCertificate(block.Bytes)
-	check(t, err)
+	must(t, err)
 	if got := certs.Peer(&tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{cert}}}); got.Kind != cluster.Witness {
 		t.Errorf("the witness got the certificate of a %s", got.Kind)
 	}

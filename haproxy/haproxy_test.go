@@ -20,7 +20,7 @@ import (
 	"github.com/understudy-ha/understudy/haproxy/haproxytest"
 )
 
-func check(t *testing.T, err error) {
+func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -66,7 +66,7 @@ func (h *host) node() cluster.Node {
 func (h *host) listen(t *testing.T, port int, serve func(net.Listener)) {
 	t.Helper()
 	l, err := net.Listen("tcp", fmt.Sprintf("%s:%d", h.address, port))
-	check(t, err)
+	must(t, err)
 	t.Cleanup(func() { l.Close() })
 	go serve(l)
 }
@@ -198,7 +198,7 @@ func TestFollowsTheActive(t *testing.T) {
 	beta.become(standby)
 	gamma.become(standby)
 	text, err := c.Full()
-	check(t, err)
+	must(t, err)
 	haproxytest.Start(t, text)
 
 	waitRoutesTo(t, c, portDatabase, "alpha")
@@ -239,7 +239,7 @@ func TestMajorityOnly(t *testing.T) {
 	hosts[0].become(active)
 	hosts[1].become(atRisk)
 	text, err := c.Full()
-	check(t, err)
+	must(t, err)
 	haproxytest.Start(t, text)
 	waitRoutesTo(t, c, portWeb, "alpha")
 	hosts[0].become(fenced)
@@ -253,8 +253,8 @@ func TestChecksAreVerified(t *testing.T) {
 	t.Parallel()
 	const auth = `lb:se"cr' et#\`
 	ca, foreign := certs.Dir(t.TempDir()), certs.Dir(t.TempDir())
-	check(t, ca.NewCA("c1"))
-	check(t, foreign.NewCA("c2"))
+	must(t, ca.NewCA("c1"))
+	must(t, foreign.NewCA("c2"))
 	hosts, c := trio(t, "127.21.3.", auth)
 	c.CAFile = ca.CAFile()
 	for i, of := range []struct {
@@ -263,7 +263,7 @@ func TestChecksAreVerified(t *testing.T) {
 	}{{foreign, "alpha"}, {ca, "delta"}, {ca, "gamma"}} {
 		h := hosts[i]
 		conf, err := certificate(t, of.signer, of.name, h.address).ServerTLS()
-		check(t, err)
+		must(t, err)
 		h.listen(t, portAPI, func(l net.Listener) {
 			server := http.Server{Handler: api.StatusHandler(h, api.StatusOptions{BasicAuth: auth}), ErrorLog: nil}
 			_ = server.Serve(tls.NewListener(l, conf))
@@ -271,7 +271,7 @@ func TestChecksAreVerified(t *testing.T) {
 		h.become(active)
 	}
 	text, err := c.Full()
-	check(t, err)
+	must(t, err)
 	haproxytest.Start(t, text)
 	waitRoutesTo(t, c, portWeb, "gamma")
 	hosts[2].become(standby)
@@ -282,7 +282,7 @@ func TestChecksAreVerified(t *testing.T) {
 	wrong.Bind, wrong.BasicAuth = "127.21.3.10", "lb:secret"
 	hosts[2].become(active)
 	text, err = wrong.Full()
-	check(t, err)
+	must(t, err)
 	haproxytest.Start(t, text)
 	waitRoutesTo(t, c, portWeb, "gamma")
 	waitRoutesTo(t, wrong, portWeb)
@@ -292,12 +292,12 @@ func certificate(t *testing.T, signer certs.Dir, name, ip string) certs.Dir {
 	t.Helper()
 	d := certs.Dir(t.TempDir())
 	csr, err := d.Request(name, ip)
-	check(t, err)
+	must(t, err)
 	cert, err := signer.Sign(csr, name, ip, cluster.Manager)
-	check(t, err)
+	must(t, err)
 	ca, err := signer.CA()
-	check(t, err)
-	check(t, d.Install(ca, cert))
+	must(t, err)
+	must(t, d.Install(ca, cert))
 	return d
 }
 
@@ -306,7 +306,7 @@ func TestPlain(t *testing.T) {
 	hosts, c := trio(t, "127.21.4.", "lb:secret")
 	hosts[1].become(active)
 	text, err := c.Plain()
-	check(t, err)
+	must(t, err)
 	for _, line := range []string{
 		"option httpchk GET /api/v3.1/status HTTP/1.0", `Authorization "Basic bGI6c2VjcmV0"`, "http-check expect status 200", "balance roundrobin",
 		"server alpha 127.21.4.1:8080 check", "server beta 127.21.4.2:8080 check", "server gamma 127.21.4.3:8080 check",
@@ -338,13 +338,13 @@ func TestForms(t *testing.T) {
 				Postgres: portDatabase, ReadOnly: portReadOnly, Path: "/status"}
 			change(&c)
 			text, err := c.Full()
-			check(t, err)
+			must(t, err)
 			haproxytest.Check(t, text)
 			if len(c.Listens()) == 0 {
 				return // the plain form has nothing for readers
 			}
 			text, err = c.Plain()
-			check(t, err)
+			must(t, err)
 			haproxytest.Check(t, text)
 		})
 	}

@@ -49,11 +49,11 @@ func newACLServer(t *testing.T, address string) *aclServer {
 		if name == "r" {
 			n.Kind = cluster.Runner
 		}
-		check(t, g.root.ACL.Grant(t.Context(), n, s))
-		check(t, g.root.ACL.Grant(t.Context(), n, s)) // once more
+		must(t, g.root.ACL.Grant(t.Context(), n, s))
+		must(t, g.root.ACL.Grant(t.Context(), n, s)) // once more
 	}
-	check(t, g.root.Store.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema}))
-	check(t, g.root.Store.AddNode(t.Context(), cluster.Node{Name: "m", Address: address}))
+	must(t, g.root.Store.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, g.root.Store.AddNode(t.Context(), cluster.Node{Name: "m", Address: address}))
 	return g
 }
 
@@ -61,10 +61,10 @@ func newACLServer(t *testing.T, address string) *aclServer {
 func (g *aclServer) as(t *testing.T, node string, h registry.Holder) (*registry.Client, *api.Client) {
 	t.Helper()
 	c, err := registry.Open(registry.Config{Address: g.Address, Token: g.secrets[node][h]})
-	check(t, err)
+	must(t, err)
 	t.Cleanup(c.Close)
 	raw, err := api.NewClient(&api.Config{Address: g.Address, Token: g.secrets[node][h]})
-	check(t, err)
+	must(t, err)
 	return c, raw
 }
 
@@ -176,7 +176,7 @@ var operations = map[string]operation{
 func TestTokensOfDaemons(t *testing.T) {
 	g := newACLServer(t, "127.10.1.61")
 	_, err := rawClient(t, g.Server).Catalog().Register(&api.CatalogRegistration{Node: "o", Address: "127.10.1.60"}, nil)
-	check(t, err)
+	must(t, err)
 	for _, who := range []struct {
 		node   string
 		holder registry.Holder
@@ -240,9 +240,9 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	before := g.secrets["m"]
 	g.secrets["operator"] = g.secrets["o"] // of the node on which the command runs
 	by, _ := g.as(t, "operator", registry.HolderOperator)
-	check(t, by.Store.RemoveNode(ctx, "m", "o"))
+	must(t, by.Store.RemoveNode(ctx, "m", "o"))
 	for range 2 { // it may be repeated
-		check(t, by.ACL.Revoke(ctx, "m"))
+		must(t, by.ACL.Revoke(ctx, "m"))
 	}
 	for _, h := range registry.Holders() {
 		c, raw := g.as(t, "m", h)
@@ -259,11 +259,11 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	}
 	c, raw := g.as(t, "m", registry.HolderHandlerRunner)
 	v, err := c.Store.View(ctx)
-	check(t, err)
+	must(t, err)
 	if v.Removed["m"].By != "o" || len(v.Nodes) != 0 {
 		t.Errorf("the removed node reads %+v, want its tombstone and no members", v)
 	}
-	check(t, c.Agent.Reload(ctx))
+	must(t, c.Agent.Reload(ctx))
 
 	// If the node joins again, its old tokens gain nothing, not even between two requests.
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: g.Address})
@@ -276,22 +276,22 @@ func TestTokensOfRemovedNode(t *testing.T) {
 	front := httptest.NewServer(proxy)
 	defer front.Close()
 	watched, err := registry.Open(registry.Config{Address: front.Listener.Addr().String(), Token: g.secrets["o"][registry.HolderOperator]})
-	check(t, err)
+	must(t, err)
 	defer watched.Close()
 	now := secrets()
-	check(t, watched.ACL.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
+	must(t, watched.ACL.Grant(ctx, cluster.Node{Name: "m", Kind: cluster.Manager}, now))
 	if err := view(ctx, c, raw); !refused(err) {
 		t.Errorf("the old token: got %v, want it refused", err)
 	}
 	g.secrets["m"] = now
 	c, raw = g.as(t, "m", registry.HolderHandlerRunner)
-	check(t, put("understudy/leader")(ctx, c, raw))
+	must(t, put("understudy/leader")(ctx, c, raw))
 	if before[registry.HolderAgent] == now[registry.HolderAgent] {
 		t.Error("the new secret equals the old one")
 	}
 
 	// An operator can remove the local node.
-	check(t, by.ACL.Revoke(ctx, "o"))
+	must(t, by.ACL.Revoke(ctx, "o"))
 	if _, err := by.Raft.Servers(ctx); !refused(err) {
 		t.Errorf("a revoked operator token: got %v, want it refused", err)
 	}
@@ -307,7 +307,7 @@ func TestTokensOfManyAdmissions(t *testing.T) {
 		}()
 	}
 	for range 8 {
-		check(t, <-made)
+		must(t, <-made)
 	}
 }
 
@@ -317,22 +317,22 @@ func TestTokensOfAdmission(t *testing.T) {
 	g := newACLServer(t, "127.10.1.63")
 	secret := registry.NewSecret()
 	now := time.Now()
-	check(t, g.root.Tokens.Create(ctx, registry.Token{ID: "j", Created: now, Expires: now.Add(time.Hour)}))
+	must(t, g.root.Tokens.Create(ctx, registry.Token{ID: "j", Created: now, Expires: now.Add(time.Hour)}))
 	for range 2 {
-		check(t, g.root.ACL.CreateAdmission(ctx, "j", secret, time.Hour))
+		must(t, g.root.ACL.CreateAdmission(ctx, "j", secret, time.Hour))
 	}
 	handler, _ := g.as(t, "m", registry.HolderHandlerRunner)
 	admission, err := handler.As(secret)
-	check(t, err)
+	must(t, err)
 	all, by := func(string) bool { return true }, registry.TokenUse{Node: "n", Kind: cluster.Manager, Key: "k"}
-	check(t, handler.Tokens.Check(ctx, "j", all, by, now))
+	must(t, handler.Tokens.Check(ctx, "j", all, by, now))
 	want(t, handler.Tokens.Use(ctx, "j", all, by, now), registry.ErrRefused)
-	check(t, admission.Tokens.Use(ctx, "j", all, by, now))
+	must(t, admission.Tokens.Use(ctx, "j", all, by, now))
 	n, made := cluster.Node{Name: "n", Address: "127.10.1.64", Kind: cluster.Manager}, secrets()
 	want(t, handler.Store.AddNode(ctx, n), registry.ErrRefused)
 	want(t, handler.ACL.Grant(ctx, n, made), registry.ErrRefused)
-	check(t, admission.Store.AddNode(ctx, n))
-	check(t, admission.ACL.Grant(ctx, n, made))
+	must(t, admission.Store.AddNode(ctx, n))
+	must(t, admission.ACL.Grant(ctx, n, made))
 	delete(made, registry.HolderDNS)
 	if err := admission.ACL.Grant(ctx, n, made); err == nil {
 		t.Error("Grant accepted a node without all its tokens")
@@ -340,7 +340,7 @@ func TestTokensOfAdmission(t *testing.T) {
 	if _, err := admission.Store.View(ctx); err != nil {
 		t.Error(err)
 	}
-	check(t, g.root.Store.RemoveNode(ctx, "n", "m")) // and with it the join token that it has used
+	must(t, g.root.Store.RemoveNode(ctx, "n", "m")) // and with it the join token that it has used
 	if _, err := admission.Events.List(ctx, now); !refused(err) {
 		t.Errorf("after the join token was deleted: got %v, want the admission token refused", err)
 	}
@@ -352,9 +352,9 @@ func TestTokensWithoutLeader(t *testing.T) {
 	defer cancel()
 	g := newACLServer(t, "127.10.1.65")
 	other := registrytest.StartWith(t, registry.AgentConfig{Name: "o", Address: "127.10.1.66", Join: []string{"127.10.1.65"}, DataDir: t.TempDir(), Tokens: g.secrets["o"]})
-	check(t, g.root.Raft.WaitVoter(ctx, "o"))
+	must(t, g.root.Raft.WaitVoter(ctx, "o"))
 	c, raw := g.as(t, "m", registry.HolderCheckRunner)
-	check(t, checks(ctx, c, raw))
+	must(t, checks(ctx, c, raw))
 	waitFor(t, "there is a snapshot", func() bool {
 		list, err := filepath.Glob(filepath.Join(g.Config.DataDir, "raft/snapshots/*-*/state.bin"))
 		return err == nil && len(list) > 0
@@ -364,7 +364,7 @@ func TestTokensWithoutLeader(t *testing.T) {
 	const rpcHoldTimeout = time.Second // how long a request waits for a leader
 	for range 100 {
 		start := time.Now()
-		check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
+		must(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
 		if took := time.Since(start); took >= rpcHoldTimeout {
 			t.Fatalf("a post took %s, so it waited for a leader", took)
 		}
@@ -376,7 +376,7 @@ func TestTokensWithoutLeader(t *testing.T) {
 
 	// A server that starts without a leader resolves them from its last snapshot.
 	g.StartAlone()
-	check(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
+	must(t, c.Checks.Post(ctx, cluster.CheckAnswer, true, "still"))
 	if _, known, err := watcher.Raft.LeaderHeard(ctx); err != nil || known {
 		t.Errorf("leader heard after a restart: %t, %v", known, err)
 	}

@@ -20,17 +20,17 @@ import (
 func firstNodeConfig(t *testing.T) registry.AgentConfig {
 	t.Helper()
 	d := certs.Dir(t.TempDir())
-	check(t, d.NewCA("c1"))
-	check(t, d.NewGossipKey())
+	must(t, d.NewCA("c1"))
+	must(t, d.NewGossipKey())
 	csr, err := d.Request("n1", "192.0.2.1")
-	check(t, err)
+	must(t, err)
 	cert, err := d.Sign(csr, "n1", "192.0.2.1", cluster.Manager)
-	check(t, err)
+	must(t, err)
 	ca, err := d.CA()
-	check(t, err)
-	check(t, d.Install(ca, cert))
+	must(t, err)
+	must(t, d.Install(ca, cert))
 	key, err := d.GossipKey()
-	check(t, err)
+	must(t, err)
 	return registry.AgentConfig{
 		Name: "n1", Address: "192.0.2.1", Kind: cluster.Manager, DataDir: t.TempDir(), Bootstrap: true,
 		GossipKey: key, CAFile: d.CAFile(), CertFile: d.CertFile(), KeyFile: d.KeyFile(),
@@ -55,9 +55,9 @@ func TestAgentConfigIsValid(t *testing.T) {
 			c := firstNodeConfig(t)
 			change(&c)
 			text, err := c.JSON()
-			check(t, err)
+			must(t, err)
 			file := filepath.Join(t.TempDir(), "consul.json")
-			check(t, os.WriteFile(file, text, 0o600))
+			must(t, os.WriteFile(file, text, 0o600))
 			out, err := exec.CommandContext(t.Context(), consul, "validate", file).CombinedOutput()
 			if err != nil {
 				t.Errorf("%v: %s", err, out)
@@ -88,7 +88,7 @@ func TestAgentConfigRefuses(t *testing.T) {
 func TestAgentConfigHasRequiredSettings(t *testing.T) {
 	c := firstNodeConfig(t)
 	text, err := c.JSON()
-	check(t, err)
+	must(t, err)
 	var got struct {
 		ClientAddr       string `json:"client_addr"`
 		BootstrapExpect  int    `json:"bootstrap_expect"`
@@ -111,9 +111,9 @@ func TestAgentConfigHasRequiredSettings(t *testing.T) {
 			} `json:"internal_rpc"`
 		}
 	}
-	check(t, json.Unmarshal(text, &got))
+	must(t, json.Unmarshal(text, &got))
 	hold, err := time.ParseDuration(got.Performance.Hold)
-	check(t, err)
+	must(t, err)
 	// With check_ttl_multiplier 1.
 	shortest := slices.Min(slices.Collect(maps.Values(cluster.Checks())))
 	no := func(b *bool) bool { return b != nil && !*b }
@@ -134,7 +134,7 @@ func TestAgentConfigHasRequiredSettings(t *testing.T) {
 	}
 	joiner(&c)
 	text, err = c.JSON()
-	check(t, err)
+	must(t, err)
 	if strings.Contains(string(text), "bootstrap") {
 		t.Errorf("a joining node could bootstrap its own cluster:\n%s", text)
 	}

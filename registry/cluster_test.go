@@ -30,14 +30,14 @@ func newMember(t *testing.T, ca certs.Dir, name, address string, first *member) 
 	t.Helper()
 	m := &member{name: name, dir: certs.Dir(filepath.Join(t.TempDir(), "ssl"))}
 	csr, err := m.dir.Request(name, address)
-	check(t, err)
+	must(t, err)
 	cert, err := ca.Sign(csr, name, address, cluster.Manager)
-	check(t, err)
+	must(t, err)
 	caPEM, err := ca.CA()
-	check(t, err)
-	check(t, m.dir.Install(caPEM, cert))
+	must(t, err)
+	must(t, m.dir.Install(caPEM, cert))
 	gossip, err := ca.GossipKey()
-	check(t, err)
+	must(t, err)
 	conf := registry.AgentConfig{
 		Name: name, Address: address, Kind: cluster.Manager, DataDir: t.TempDir(), GossipKey: gossip,
 		CAFile: m.dir.CAFile(), CertFile: m.dir.CertFile(), KeyFile: m.dir.KeyFile(),
@@ -53,9 +53,9 @@ func newMember(t *testing.T, ca certs.Dir, name, address string, first *member) 
 func (m *member) client(t *testing.T) *registry.Client {
 	t.Helper()
 	tls, err := m.dir.ClientTLS(m.Config.Address)
-	check(t, err)
+	must(t, err)
 	c, err := registry.Open(registry.Config{Address: m.Address, TLS: tls})
-	check(t, err)
+	must(t, err)
 	t.Cleanup(c.Close)
 	return c
 }
@@ -66,23 +66,23 @@ func TestThreeServersWithTLS(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
 	ca := certs.Dir(t.TempDir())
-	check(t, ca.NewCA("c1"))
-	check(t, ca.NewGossipKey())
+	must(t, ca.NewCA("c1"))
+	must(t, ca.NewGossipKey())
 
 	n1 := newMember(t, ca, "n1", "127.10.1.11", nil)
 	c1 := n1.client(t)
 	waitFor(t, "the first server is Consul's leader", func() bool { _, err := c1.Store.View(ctx); return err == nil })
-	check(t, c1.Raft.EnsureAutopilot(ctx))
-	check(t, c1.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, c1.Raft.EnsureAutopilot(ctx))
+	must(t, c1.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
 
 	start := time.Now()
 	n2 := newMember(t, ca, "n2", "127.10.1.12", n1)
 	n3 := newMember(t, ca, "n3", "127.10.1.13", n1)
-	check(t, c1.Raft.WaitVoter(ctx, "n2"))
-	check(t, c1.Raft.WaitVoter(ctx, "n3"))
+	must(t, c1.Raft.WaitVoter(ctx, "n2"))
+	must(t, c1.Raft.WaitVoter(ctx, "n3"))
 	t.Logf("from the start of two servers to three voters: %s", time.Since(start))
 	servers, err := c1.Raft.Servers(ctx)
-	check(t, err)
+	must(t, err)
 	if len(servers) != 3 {
 		t.Fatalf("servers: %+v", servers)
 	}
@@ -103,19 +103,19 @@ func TestThreeServersWithTLS(t *testing.T) {
 
 func strangerIsRefused(t *testing.T, n *member) {
 	foreign := certs.Dir(t.TempDir())
-	check(t, foreign.NewCA("c1"))
+	must(t, foreign.NewCA("c1"))
 	csr, err := foreign.Request("n1", "127.10.1.11")
-	check(t, err)
+	must(t, err)
 	cert, err := foreign.Sign(csr, "n1", "127.10.1.11", cluster.Manager)
-	check(t, err)
+	must(t, err)
 	caPEM, err := foreign.CA()
-	check(t, err)
-	check(t, foreign.Install(caPEM, cert))
+	must(t, err)
+	must(t, foreign.Install(caPEM, cert))
 	tls, err := foreign.ClientTLS("127.0.0.1")
-	check(t, err)
+	must(t, err)
 	tls.VerifyConnection = nil // the agent must refuse, not we
 	c, err := registry.Open(registry.Config{Address: n.Address, TLS: tls})
-	check(t, err)
+	must(t, err)
 	defer c.Close()
 	if _, err := c.Store.View(t.Context()); err == nil {
 		t.Error("a certificate of another CA was accepted")
@@ -123,7 +123,7 @@ func strangerIsRefused(t *testing.T, n *member) {
 }
 
 func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client) {
-	check(t, c1.Raft.Transfer(ctx, "n2"))
+	must(t, c1.Raft.Transfer(ctx, "n2"))
 	waitFor(t, "n2 is Consul's leader", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who == "n2" })
 	for _, c := range []*registry.Client{c1, c3} {
 		since := time.Now()
@@ -132,11 +132,11 @@ func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client)
 			return err == nil && known && heard.After(since)
 		})
 	}
-	check(t, c1.Raft.Transfer(ctx, "n2"))
+	must(t, c1.Raft.Transfer(ctx, "n2"))
 	want(t, c1.Raft.Transfer(ctx, "n9"), registry.ErrUnknownServer)
 
-	check(t, c1.Raft.TransferFrom(ctx, "n9"))
-	check(t, c1.Raft.TransferFrom(ctx, "n2"))
+	must(t, c1.Raft.TransferFrom(ctx, "n9"))
+	must(t, c1.Raft.TransferFrom(ctx, "n2"))
 	waitFor(t, "n2 is no longer Consul's leader", func() bool { who, ok, _ := c3.Raft.Leader(ctx); return ok && who != "n2" })
 }
 
@@ -144,14 +144,14 @@ func leadershipMoves(ctx context.Context, t *testing.T, c1, c3 *registry.Client)
 // lock bound to it.
 func acquireBound(ctx context.Context, t *testing.T, c *registry.Client, node string) *registry.Lease {
 	t.Helper()
-	check(t, c.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
+	must(t, c.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
 	waitFor(t, "the check is known", func() bool {
 		h, err := c.Checks.Health(ctx)
 		return err == nil && h[node][string(cluster.CheckAnswer)].OK
 	})
 	asked := time.Now()
 	lease, err := c.Lock.Acquire(ctx, cluster.Leader{Node: node, Epoch: 1}, long, []cluster.Check{cluster.CheckAnswer})
-	check(t, err)
+	must(t, err)
 	t.Logf("taking the lock: %s", time.Since(asked))
 	return lease
 }
@@ -163,12 +163,12 @@ func checkFreesLock(ctx context.Context, t *testing.T, owner, other *registry.Cl
 		t.Fatalf("unexpected leader key: %+v", v.Leader)
 	}
 	start := time.Now()
-	check(t, owner.Checks.Post(ctx, cluster.CheckAnswer, false, "killed"))
+	must(t, owner.Checks.Post(ctx, cluster.CheckAnswer, false, "killed"))
 	if v := next(t, "the free lock", w.views); v.Leader.Held {
 		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
 	t.Logf("from the failed check to another node's watch: %s", time.Since(start))
-	check(t, owner.Checks.Post(ctx, cluster.CheckAnswer, true, "back"))
+	must(t, owner.Checks.Post(ctx, cluster.CheckAnswer, true, "back"))
 }
 
 func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other *registry.Client) {
@@ -185,15 +185,15 @@ func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other 
 		})
 	}
 	v, err := other.Store.View(ctx)
-	check(t, err)
+	must(t, err)
 	if v.Leader.Session != lease.ID() {
 		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
-	check(t, lease.Release(ctx))
+	must(t, lease.Release(ctx))
 }
 
 func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c3 *registry.Client) {
-	check(t, c1.Raft.Transfer(ctx, "n2"))
+	must(t, c1.Raft.Transfer(ctx, "n2"))
 	waitFor(t, "n2 is Consul's leader", func() bool { who, ok, _ := c1.Raft.Leader(ctx); return ok && who == "n2" })
 	lease := acquireBound(ctx, t, c1, "n1")
 	w := watch(t, c3)
@@ -202,16 +202,16 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 	n2.Kill()
 	waitFor(t, "the lease is renewed", func() bool { return lease.Renew(ctx) == nil })
 	t.Logf("from the death of the Raft leader to a renewal: %s", time.Since(start))
-	check(t, lease.Update(ctx, cluster.Leader{Node: "n1", Epoch: 1, Ready: true}))
+	must(t, lease.Update(ctx, cluster.Leader{Node: "n1", Epoch: 1, Ready: true}))
 	for {
 		if v := next(t, "a view after the election", w.views); v.Leader.Ready {
 			break
 		}
 	}
 	n2.Restart()
-	check(t, c1.Raft.WaitVoter(ctx, "n2"))
+	must(t, c1.Raft.WaitVoter(ctx, "n2"))
 	waitFor(t, "n2 answers", func() bool { _, err := n2.client(t).Store.View(ctx); return err == nil })
-	check(t, lease.Release(ctx))
+	must(t, lease.Release(ctx))
 }
 
 // failedMemberRejoins restarts a server so that it knows no other member. Another server then joins
@@ -219,7 +219,7 @@ func lockOutlivesRaftLeader(ctx context.Context, t *testing.T, n2 *member, c1, c
 func failedMemberRejoins(ctx context.Context, t *testing.T, m *member, other *registry.Client) {
 	lost := func() bool {
 		names, err := other.Gossip.Running(ctx)
-		check(t, err)
+		must(t, err)
 		return !slices.Contains(names, m.name)
 	}
 	if lost() {
@@ -235,7 +235,7 @@ func failedMemberRejoins(ctx context.Context, t *testing.T, m *member, other *re
 		t.Error("JoinMember succeeded for a member that is down")
 	}
 	conf := m.Config
-	check(t, os.RemoveAll(filepath.Join(conf.DataDir, "serf")))
+	must(t, os.RemoveAll(filepath.Join(conf.DataDir, "serf")))
 	conf.Join = []string{"127.10.1.99"}
 	m.Server = registrytest.StartWith(t, conf)
 	waitFor(t, m.name+" is a member again", func() bool { return other.Gossip.Join(ctx, conf.Address) == nil && !lost() })
@@ -247,11 +247,11 @@ func memberIsRemoved(ctx context.Context, t *testing.T, n3 *member, c1 *registry
 	// It may have been Consul's leader, so there may be none for a while.
 	waitFor(t, "n3 is removed", func() bool { return c1.Raft.RemovePeer(ctx, "n3") == nil })
 	t.Logf("removal of a server: %s", time.Since(start))
-	check(t, c1.Raft.RemovePeer(ctx, "n3"))
+	must(t, c1.Raft.RemovePeer(ctx, "n3"))
 	servers, err := c1.Raft.Servers(ctx)
-	check(t, err)
+	must(t, err)
 	health, err := c1.Checks.Health(ctx)
-	check(t, err)
+	must(t, err)
 	if len(servers) != 2 || len(health) != 2 {
 		t.Errorf("got the servers %+v and the health of %d nodes, want two each", servers, len(health))
 	}
@@ -265,7 +265,7 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 	waitFor(t, "n1 has no leader", func() bool { _, ok, err := c1.Raft.Leader(ctx); return !ok && err == nil })
 	gone := time.Now()
 	heard, known, err := c1.Raft.LeaderHeard(ctx)
-	check(t, err)
+	must(t, err)
 	const rounding = time.Second / 4 // of milliseconds, and of how long the answer took
 	if known || heard.After(gone.Add(rounding)) {
 		t.Errorf("a leader was heard %s after it was gone", heard.Sub(gone))
@@ -279,9 +279,9 @@ func withoutMajority(ctx context.Context, t *testing.T, n2 *member, c1 *registry
 		}
 		return errors.Is(err, registry.ErrUnavailable)
 	})
-	check(t, c1.Checks.Post(ctx, cluster.CheckAnswer, true, "posted without a leader"))
+	must(t, c1.Checks.Post(ctx, cluster.CheckAnswer, true, "posted without a leader"))
 	again, known, err := c1.Raft.LeaderHeard(ctx)
-	check(t, err)
+	must(t, err)
 	if known || again.After(gone.Add(rounding)) {
 		t.Errorf("a leader was heard %s after it was gone", again.Sub(gone))
 	}
@@ -295,7 +295,7 @@ func TestServerStartsAfterAYearOffline(t *testing.T) {
 	server := registrytest.Start(t, "127.10.1.61")
 	server.Stop()
 	lastSeen := fmt.Appendf(nil, `{"last_seen_unix": %d}`, time.Now().AddDate(-1, 0, 0).Unix())
-	check(t, os.WriteFile(filepath.Join(server.Config.DataDir, "server_metadata.json"), lastSeen, 0o600))
+	must(t, os.WriteFile(filepath.Join(server.Config.DataDir, "server_metadata.json"), lastSeen, 0o600))
 	server.Restart()
 }
 
@@ -305,7 +305,7 @@ func TestFailingCheckHasNoGoodOutputAfterAPowerCut(t *testing.T) {
 	server := registrytest.Start(t, "127.10.1.160")
 	checks, node := server.Client().Checks, server.Config.Name
 	register := func(ttl time.Duration) {
-		check(t, checks.Register(t.Context(), node, map[cluster.Check]time.Duration{cluster.CheckStorage: ttl}))
+		must(t, checks.Register(t.Context(), node, map[cluster.Check]time.Duration{cluster.CheckStorage: ttl}))
 	}
 	hasNoResult := func(why string) func() bool {
 		return func() bool {
@@ -315,10 +315,10 @@ func TestFailingCheckHasNoGoodOutputAfterAPowerCut(t *testing.T) {
 	}
 	register(2 * time.Second)
 	waitFor(t, "a new check has no result", hasNoResult(" since"))
-	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
+	must(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
 	waitFor(t, "an expired check has no result", hasNoResult(" from check-runner"))
 	register(time.Hour) // so that it cannot expire while the agent runs
-	check(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
+	must(t, checks.Post(t.Context(), cluster.CheckStorage, true, "takes writes"))
 	register(time.Hour) // stores the output with the definition
 	waitFor(t, "the servers see it pass", func() bool {
 		health, _ := checks.Health(t.Context())
@@ -326,7 +326,7 @@ func TestFailingCheckHasNoGoodOutputAfterAPowerCut(t *testing.T) {
 	})
 	server.Kill()
 	// The agent would restore a result that has not expired.
-	check(t, os.RemoveAll(filepath.Join(server.Config.DataDir, "checks/state")))
+	must(t, os.RemoveAll(filepath.Join(server.Config.DataDir, "checks/state")))
 	server.Restart()
 	var state registry.CheckState
 	waitFor(t, "the check fails", func() bool {

@@ -35,7 +35,7 @@ func TestRaftLogContinuesWithoutRoomForAWholeFile(t *testing.T) {
 		}
 	}
 	_, err := kv.Put(&api.KVPair{Key: "test/last"}, nil)
-	check(t, err)
+	must(t, err)
 
 	s.Restart()
 	pair, _, err := kv.Get("test/last", &api.QueryOptions{RequireConsistent: true})
@@ -56,11 +56,11 @@ func TestFormerLeaderCatchesUpAfterAFullDisk(t *testing.T) {
 	defer cancel()
 	full, others := startLeaderOn(ctx, t, dir, "127.10.1.216", "127.10.1.217", "127.10.1.218")
 	filler := replaceLeaderWithFullDisk(ctx, t, full, others)
-	check(t, wait.Until(ctx, 100*time.Millisecond, func() (bool, error) { // the drop begins a file
+	must(t, wait.Until(ctx, 100*time.Millisecond, func() (bool, error) { // the drop begins a file
 		files, err := filepath.Glob(filepath.Join(dir, "raft", "wal", "*.wal"))
 		return len(files) > 1, err
 	}))
-	check(t, os.Remove(filler))
+	must(t, os.Remove(filler))
 	writeKey(ctx, t, "test/with-room", append(others, full)...)
 }
 
@@ -85,14 +85,14 @@ func TestFormerLeaderRestartsAfterAFailedDrop(t *testing.T) {
 			return err
 		})
 	}
-	check(t, writes.Wait())
+	must(t, writes.Wait())
 	filler := replaceLeaderWithFullDisk(ctx, t, full, others)
-	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+	must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
 		log := full.Log()
 		return strings.Count(log, "failed to clear log suffix")+strings.Count(log, "failed to append to logs") > 1, nil
 	}))
 	full.Kill()
-	check(t, os.Remove(filler))
+	must(t, os.Remove(filler))
 	for _, key := range []string{"test/first-restart", "test/second-restart"} {
 		full.StartAlone()
 		writeKey(ctx, t, key, append(others, full)...)
@@ -111,9 +111,9 @@ func TestIndexesShowAServerThatCannotWrite(t *testing.T) {
 	defer cancel()
 	full, others := startLeaderOn(ctx, t, dir, "127.10.1.187", "127.10.1.188", "127.10.1.189")
 	raft := full.Client().Raft
-	check(t, raft.Transfer(ctx, others[0].Config.Name))
+	must(t, raft.Transfer(ctx, others[0].Config.Name))
 	waitUntilBehind := func(want bool) {
-		check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+		must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
 			leader, local, err := raft.Indexes(ctx)
 			return err == nil && local < leader == want, nil
 		}))
@@ -123,10 +123,10 @@ func TestIndexesShowAServerThatCannotWrite(t *testing.T) {
 
 	filler := fillDisk(t, dir)
 	_, err := kvOf(t, others[0]).Put(&api.KVPair{Key: "test/large", Value: make([]byte, 64<<10)}, nil) // needs a new page
-	check(t, err)
-	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return strings.Contains(full.Log(), "failed to append to logs"), nil }))
+	must(t, err)
+	must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return strings.Contains(full.Log(), "failed to append to logs"), nil }))
 	waitUntilBehind(true)
-	check(t, os.Remove(filler))
+	must(t, os.Remove(filler))
 	waitUntilBehind(false)
 }
 
@@ -140,7 +140,7 @@ func TestFollowerCatchesUpAfterFailedWrites(t *testing.T) {
 	leader, others := startLeaderOn(ctx, t, t.TempDir(), "127.10.57.1", "127.10.57.2", "127.10.57.3")
 	follower, kv := others[0], kvOf(t, leader)
 	limitFiles := func(size uint64) {
-		check(t, unix.Prlimit(follower.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{Cur: size, Max: unix.RLIM_INFINITY}, nil))
+		must(t, unix.Prlimit(follower.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{Cur: size, Max: unix.RLIM_INFINITY}, nil))
 	}
 	for round := range 12 {
 		limitFiles(1)
@@ -149,7 +149,7 @@ func TestFollowerCatchesUpAfterFailedWrites(t *testing.T) {
 			_, _ = kv.Put(&api.KVPair{Key: "test/refused"}, nil) // fails during an election
 		}
 		follower.Signal(syscall.SIGCONT)
-		check(t, wait.Sleep(ctx, 50*time.Millisecond))
+		must(t, wait.Sleep(ctx, 50*time.Millisecond))
 		limitFiles(unix.RLIM_INFINITY)
 		writeKey(ctx, t, fmt.Sprint("test/round-", round), leader, follower)
 	}
@@ -174,7 +174,7 @@ func startLeaderOn(ctx context.Context, t *testing.T, dir, first, second, third 
 	}
 	c := leader.Client()
 	for _, s := range others {
-		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+		must(t, c.Raft.WaitVoter(ctx, s.Config.Name))
 	}
 	return leader, others
 }
@@ -209,7 +209,7 @@ func smallDisk(t *testing.T, size string) (dir string, ok bool) {
 		return "", false
 	}
 	dir = t.TempDir()
-	check(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size="+size))
+	must(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size="+size))
 	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
 	return dir, true
 }

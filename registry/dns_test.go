@@ -19,7 +19,7 @@ func lookupRole(t *testing.T, s *registrytest.Server, role cluster.Role) []strin
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
 	list, err := registrytest.Lookup(ctx, s.Config.DNSAddress(), role)
-	check(t, err)
+	must(t, err)
 	return list
 }
 
@@ -47,7 +47,7 @@ func testAnnounce(t *testing.T, f *fixture) {
 		if role == cluster.RoleRunner {
 			n.Kind = cluster.Runner
 		}
-		check(t, f.Agent.Announce(ctx, n, role, "", long))
+		must(t, f.Agent.Announce(ctx, n, role, "", long))
 		expectOnlyRole(t, f.server, role)
 	}
 	if port, err := registrytest.LookupPort(ctx, f.server.Config.DNSAddress(), cluster.RoleActive); err != nil || port != 5432 {
@@ -55,31 +55,31 @@ func testAnnounce(t *testing.T, f *fixture) {
 	}
 
 	// A failing health check, such as the one for files, does not remove the node from DNS.
-	check(t, f.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckFiles: long}))
-	check(t, f.Checks.Post(ctx, cluster.CheckFiles, false, "not in sync"))
+	must(t, f.Checks.Register(ctx, node, map[cluster.Check]time.Duration{cluster.CheckFiles: long}))
+	must(t, f.Checks.Post(ctx, cluster.CheckFiles, false, "not in sync"))
 	waitFor(t, "the check fails", func() bool { return !f.health(t)[string(cluster.CheckFiles)].OK })
 	expectOnlyRole(t, f.server, cluster.RoleActive)
 
 	// The next announcement repairs a check that fails only on the servers.
 	f.failOnServers(t, &api.AgentCheck{CheckID: "service:understudy-role", Name: "Service 'understudy' check", ServiceID: "understudy-role"})
 	waitFor(t, "DNS returns no active node", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 0 })
-	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, "", long))
+	must(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, "", long))
 	expectOnlyRole(t, f.server, cluster.RoleActive)
 
 	// A restarted agent remembers the announcement, but treats it as failed until it is refreshed.
 	f.server.Restart()
 	waitFor(t, "the agent has synced with the servers", func() bool {
-		check(t, f.Agent.KeepAnnounced(ctx))
+		must(t, f.Agent.KeepAnnounced(ctx))
 		return len(lookupRole(t, f.server, cluster.RoleActive)) == 1
 	})
 
 	// DNS omits a node that stops refreshing its announcement.
-	check(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, "02:00:00:00:00:01", 200*time.Millisecond))
+	must(t, f.Agent.Announce(ctx, manager(node), cluster.RoleActive, "02:00:00:00:00:01", 200*time.Millisecond))
 	waitFor(t, "the announcement expires", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 0 })
 	if macs, err := f.Agent.MACs(ctx); err != nil || macs[node] != "02:00:00:00:00:01" {
 		t.Errorf("the MAC addresses are %v, %v; want that of the silent node", macs, err)
 	}
-	check(t, f.Agent.KeepAnnounced(ctx))
+	must(t, f.Agent.KeepAnnounced(ctx))
 	waitFor(t, "the node is back in DNS", func() bool { return len(lookupRole(t, f.server, cluster.RoleActive)) == 1 })
 }
 
@@ -91,8 +91,8 @@ func TestDNSWithoutMajority(t *testing.T) {
 	first := registrytest.Start(t, "127.10.1.31")
 	other := registrytest.Join(t, "127.10.1.32", "127.10.1.31")
 	c, node := first.Client(), first.Config.Name
-	check(t, c.Raft.WaitVoter(ctx, other.Config.Name))
-	check(t, c.Agent.Announce(ctx, manager(node), cluster.RoleActive, "", time.Minute))
+	must(t, c.Raft.WaitVoter(ctx, other.Config.Name))
+	must(t, c.Agent.Announce(ctx, manager(node), cluster.RoleActive, "", time.Minute))
 	expectOnlyRole(t, first, cluster.RoleActive)
 	expectOnlyRole(t, other, cluster.RoleNone)
 	other.Kill()

@@ -31,8 +31,8 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 	b := registrytest.StartWith(t, conf("b", "127.10.1.72", former))
 	third := registrytest.StartWith(t, conf("c", "127.10.1.73", former))
 	c := a.Client()
-	check(t, c.Raft.WaitVoter(ctx, "b"))
-	check(t, c.Raft.WaitVoter(ctx, "c"))
+	must(t, c.Raft.WaitVoter(ctx, "b"))
+	must(t, c.Raft.WaitVoter(ctx, "c"))
 	alive := func(names ...string) func() bool {
 		return func() bool {
 			got, err := c.Gossip.Alive(ctx)
@@ -44,15 +44,15 @@ func TestGossipKeyIsReplaced(t *testing.T) {
 
 	// Interrupt one rotation halfway, then complete one with another key.
 	half, key := certs.GossipKey(), certs.GossipKey()
-	check(t, c.Gossip.AddKey(ctx, half, 3))
-	check(t, c.Gossip.AddKey(ctx, key, 3))
-	check(t, c.Gossip.AddKey(ctx, key, 3))
-	check(t, c.Gossip.UseKey(ctx, key))
+	must(t, c.Gossip.AddKey(ctx, half, 3))
+	must(t, c.Gossip.AddKey(ctx, key, 3))
+	must(t, c.Gossip.AddKey(ctx, key, 3))
+	must(t, c.Gossip.UseKey(ctx, key))
 	for range 2 {
-		check(t, c.Gossip.KeepKey(ctx, key, 3))
+		must(t, c.Gossip.KeepKey(ctx, key, 3))
 	}
 	rings, err := rawClient(t, a).Operator().KeyringList(nil)
-	check(t, err)
+	must(t, err)
 	if len(rings) != 1 || len(rings[0].Keys) != 1 || rings[0].Keys[key] != 3 || rings[0].PrimaryKeys[key] != 3 {
 		t.Errorf("got the keyrings %+v, want only the new key on three members", rings)
 	}
@@ -99,14 +99,14 @@ func TestGossipKeyStaysForAFailedAgent(t *testing.T) {
 		}
 	}
 	waitFor(t, "both are alive", alive(2))
-	check(t, c.Gossip.AddKey(ctx, key, 2))
+	must(t, c.Gossip.AddKey(ctx, key, 2))
 
 	b.Kill()
 	waitFor(t, "b counts as failed", alive(1))
 	if err := c.Gossip.AddKey(ctx, certs.GossipKey(), 2); err == nil {
 		t.Error("AddKey succeeded without b")
 	}
-	check(t, c.Gossip.UseKey(ctx, key))
+	must(t, c.Gossip.UseKey(ctx, key))
 	if err := c.Gossip.KeepKey(ctx, key, 2); err == nil {
 		t.Fatal("KeepKey has removed the key that b uses")
 	}
@@ -116,13 +116,13 @@ func TestGossipKeyStaysForAFailedAgent(t *testing.T) {
 	// Gossip may still deliver the switch to b. KeepKey may succeed only then.
 	if c.Gossip.KeepKey(ctx, key, 2) == nil {
 		rings, err := rawClient(t, a).Operator().KeyringList(nil)
-		check(t, err)
+		must(t, err)
 		if rings[0].PrimaryKeys[key] != 2 {
 			t.Fatalf("KeepKey succeeded before b has switched: %+v", rings[0])
 		}
 	}
-	check(t, c.Gossip.UseKey(ctx, key))
-	check(t, c.Gossip.KeepKey(ctx, key, 2))
+	must(t, c.Gossip.UseKey(ctx, key))
+	must(t, c.Gossip.KeepKey(ctx, key, 2))
 }
 
 // Whoever has the gossip key can install more keys on every agent. An agent lists only as many as
@@ -134,19 +134,19 @@ func TestRotationRemovesPlantedKeys(t *testing.T) {
 	c, attacker := a.Client(), rawClient(t, a).Operator()
 	list := func() *api.KeyringResponse {
 		rings, err := attacker.KeyringList(nil)
-		check(t, err)
+		must(t, err)
 		return rings[0]
 	}
 	plant := func(size int) string {
 		key := base64.StdEncoding.EncodeToString([]byte(strings.Repeat(rand.Text(), 2)[:size]))
-		check(t, attacker.KeyringInstall(key, nil))
+		must(t, attacker.KeyringInstall(key, nil))
 		return key
 	}
 	rotate := func(t *testing.T) {
 		key := certs.GossipKey()
-		check(t, c.Gossip.AddKey(t.Context(), key, 1))
-		check(t, c.Gossip.UseKey(t.Context(), key))
-		check(t, c.Gossip.KeepKey(t.Context(), key, 1))
+		must(t, c.Gossip.AddKey(t.Context(), key, 1))
+		must(t, c.Gossip.UseKey(t.Context(), key))
+		must(t, c.Gossip.KeepKey(t.Context(), key, 1))
 		if keys := list().Keys; len(keys) != 1 {
 			t.Errorf("the agent still accepts %d other keys", len(keys)-1)
 		}
@@ -154,16 +154,16 @@ func TestRotationRemovesPlantedKeys(t *testing.T) {
 
 	// The list also names the primary key. So it grows when a long key replaces a short one.
 	t.Run("the list just has room for the new key", func(t *testing.T) {
-		check(t, attacker.KeyringUse(plant(16), nil))
+		must(t, attacker.KeyringUse(plant(16), nil))
 		room := plant(32)
 		for _, size := range []int{32, 24, 16} {
 			last := plant(size)
 			for len(list().Messages) == 0 {
 				last = plant(size)
 			}
-			check(t, attacker.KeyringRemove(last, nil))
+			must(t, attacker.KeyringRemove(last, nil))
 		}
-		check(t, attacker.KeyringRemove(room, nil))
+		must(t, attacker.KeyringRemove(room, nil))
 		rotate(t)
 	})
 	t.Run("the list has no room for the new key", func(t *testing.T) {
@@ -181,13 +181,13 @@ func TestRemovedManagerCannotBlockARotation(t *testing.T) {
 	gossip, managers := s.Client().Gossip, []string{"a", "b"}
 	for _, planted := range []string{"removed", `"removed"`, "{"} {
 		_, err := rawClient(t, s).KV().Put(&api.KVPair{Key: "understudy-gossip-rotation", Value: []byte(planted)}, nil)
-		check(t, err)
-		check(t, gossip.BeginRotation(t.Context(), "a", managers))
-		check(t, gossip.EndRotation(t.Context(), "b"))
+		must(t, err)
+		must(t, gossip.BeginRotation(t.Context(), "a", managers))
+		must(t, gossip.EndRotation(t.Context(), "b"))
 		if gossip.BeginRotation(t.Context(), "b", managers) == nil {
 			t.Errorf("after %s: b may begin during a's rotation", planted)
 		}
-		check(t, gossip.EndRotation(t.Context(), "a"))
-		check(t, gossip.BeginRotation(t.Context(), "b", managers))
+		must(t, gossip.EndRotation(t.Context(), "a"))
+		must(t, gossip.BeginRotation(t.Context(), "b", managers))
 	}
 }

@@ -27,7 +27,7 @@ var bound = []cluster.Check{cluster.CheckPort, cluster.CheckAnswer}
 // registerChecks registers those checks with a long TTL, and waits until the catalog has them.
 func (f *fixture) registerChecks(t *testing.T) {
 	t.Helper()
-	check(t, f.Checks.Register(t.Context(), f.server.Config.Name, map[cluster.Check]time.Duration{
+	must(t, f.Checks.Register(t.Context(), f.server.Config.Name, map[cluster.Check]time.Duration{
 		cluster.CheckPort: time.Hour, cluster.CheckAnswer: time.Hour,
 	}))
 	waitFor(t, "the checks are in the catalog", func() bool { return len(f.health(t)) == 3 })
@@ -36,21 +36,21 @@ func (f *fixture) registerChecks(t *testing.T) {
 func (f *fixture) health(t *testing.T) map[string]registry.CheckState {
 	t.Helper()
 	health, err := f.Checks.Health(t.Context())
-	check(t, err)
+	must(t, err)
 	return health[registrytest.NodeName("127.10.1.1")]
 }
 
 func (f *fixture) acquire(t *testing.T, ttl time.Duration) *registry.Lease {
 	t.Helper()
 	lease, err := f.Lock.Acquire(t.Context(), cluster.Leader{Node: "a", Epoch: 1}, ttl, nil)
-	check(t, err)
+	must(t, err)
 	return lease
 }
 
 func (f *fixture) sessions(t *testing.T) []*api.SessionEntry {
 	t.Helper()
 	all, _, err := f.raw.Session().List(nil)
-	check(t, err)
+	must(t, err)
 	return all
 }
 
@@ -74,13 +74,13 @@ func testLockHeld(t *testing.T, f *fixture) {
 func testLockAssigned(t *testing.T, f *fixture) {
 	f.registerChecks(t)
 	_, err := f.Store.SetElected(t.Context(), cluster.View{}, cluster.Assignment{Node: "b", Epoch: 2})
-	check(t, err)
+	must(t, err)
 	for _, l := range []cluster.Leader{{Node: "a", Epoch: 1}, {Node: "a", Epoch: 2}, {Node: "b", Epoch: 1}} {
 		_, err := f.Lock.Acquire(t.Context(), l, long, nil)
 		want(t, err, registry.ErrSuperseded)
 	}
 	_, err = f.Lock.Acquire(t.Context(), cluster.Leader{Node: "b", Epoch: 2}, long, nil)
-	check(t, err)
+	must(t, err)
 }
 
 func testLockFailedCheck(t *testing.T, f *fixture) {
@@ -88,8 +88,8 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	ctx, cancel := context.WithTimeout(t.Context(), deadline)
 	defer cancel()
 	lease, err := f.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
-	check(t, err)
-	check(t, f.Lock.CheckHealth(ctx, bound))
+	must(t, err)
+	must(t, f.Lock.CheckHealth(ctx, bound))
 	freed, held := make(chan time.Time, 1), make(chan bool, 1)
 	go f.Store.Watch(ctx, func(v cluster.View) {
 		if v.Leader.Held {
@@ -100,7 +100,7 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	}, nil)
 	<-held
 	start := time.Now()
-	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
+	must(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
 	select {
 	case at := <-freed:
 		t.Logf("from the failed check to the watch of the free lock: %s", at.Sub(start))
@@ -115,10 +115,10 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	want(t, f.Lock.CheckHealth(ctx, bound), registry.ErrCheckFailing)
 	_, err = f.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
 	want(t, err, registry.ErrCheckFailing)
-	check(t, lease.Release(ctx))
+	must(t, lease.Release(ctx))
 
 	// Another node can take the lock at once, without a lock delay.
-	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
+	must(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	waitFor(t, "the check passes again", func() bool { return f.health(t)[string(cluster.CheckAnswer)].OK })
 	f.acquire(t, long)
 }
@@ -130,11 +130,11 @@ func testLockBound(t *testing.T, f *fixture) {
 	defer cancel()
 	lease := f.acquire(t, long)
 	value := cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 4}
-	check(t, lease.Update(ctx, value))
+	must(t, lease.Update(ctx, value))
 	seen := make(chan cluster.Leader, 16)
 	go f.Store.Watch(ctx, func(v cluster.View) { seen <- v.Leader }, nil)
 	first := <-seen
-	check(t, lease.Bind(ctx, bound))
+	must(t, lease.Bind(ctx, bound))
 	last := <-seen
 	if !last.Held || !last.Ready || last.Timeline != 4 || last.Session == first.Session || last.Session != lease.ID() {
 		t.Errorf("bound: from %+v to %+v, of the lease %s", first, last, lease.ID())
@@ -144,29 +144,29 @@ func testLockBound(t *testing.T, f *fixture) {
 			t.Errorf("session %+v", s)
 		}
 	}
-	check(t, lease.Renew(ctx))
-	check(t, lease.Update(ctx, value))
+	must(t, lease.Renew(ctx))
+	must(t, lease.Update(ctx, value))
 
 	// Another TTL moves the lock too. It stays bound.
 	before := lease.ID()
-	check(t, lease.SetTTL(ctx, lease.TTL()))
+	must(t, lease.SetTTL(ctx, lease.TTL()))
 	if lease.ID() != before {
 		t.Error("the same TTL has moved the lock")
 	}
-	check(t, lease.SetTTL(ctx, 2*long))
-	check(t, lease.Renew(ctx)) // reads the TTL from Consul
+	must(t, lease.SetTTL(ctx, 2*long))
+	must(t, lease.Renew(ctx)) // reads the TTL from Consul
 	if l := f.view(t).Leader; lease.TTL() != 2*long || !l.Held || !l.Ready || l.Session != lease.ID() {
 		t.Errorf("the TTL is %s, and the leader key %+v", lease.TTL(), l)
 	}
 
 	// A check that fails only on the servers also blocks Bind. The lock is kept.
-	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
+	must(t, f.Checks.Post(ctx, cluster.CheckAnswer, false, "no answer"))
 	waitFor(t, "the lock is free", func() bool { return !f.view(t).Leader.Held })
 	free := f.acquire(t, long)
 	f.passOnAgentOnly(t, cluster.CheckAnswer)
-	check(t, f.Lock.CheckHealth(ctx, bound))
+	must(t, f.Lock.CheckHealth(ctx, bound))
 	want(t, free.Bind(ctx, bound), registry.ErrCheckFailing)
-	check(t, free.Renew(ctx))
+	must(t, free.Renew(ctx))
 	if l := f.view(t).Leader; !l.Held || l.Session != free.ID() {
 		t.Errorf("unexpected leader key: %+v", l)
 	}
@@ -175,7 +175,7 @@ func testLockBound(t *testing.T, f *fixture) {
 // passOnAgentOnly makes a check pass on the agent and fail on the servers.
 func (f *fixture) passOnAgentOnly(t *testing.T, c cluster.Check) {
 	t.Helper()
-	check(t, f.Checks.Post(t.Context(), c, true, "answers"))
+	must(t, f.Checks.Post(t.Context(), c, true, "answers"))
 	waitFor(t, "the check passes", func() bool { return f.health(t)[string(c)].OK })
 	f.failOnServers(t, &api.AgentCheck{CheckID: c.ID(), Name: string(c), ServiceID: cluster.ServiceID})
 }
@@ -185,7 +185,7 @@ func (f *fixture) failOnServers(t *testing.T, c *api.AgentCheck) {
 	t.Helper()
 	c.Node, c.Status = f.server.Config.Name, api.HealthCritical
 	_, err := f.raw.Catalog().Register(&api.CatalogRegistration{Node: c.Node, Address: f.server.Config.Address, SkipNodeUpdate: true, Check: c}, nil)
-	check(t, err)
+	must(t, err)
 }
 
 // testLockBoundLostAnswer updates and binds a lock while requests or responses get lost.
@@ -196,25 +196,25 @@ func testLockBoundLostAnswer(t *testing.T, f *fixture) {
 	for _, done := range []bool{false, true} {
 		proxy := newLossyProxy(t, f.server, done)
 		through, err := registry.Open(registry.Config{Address: proxy.address, Token: f.server.Token})
-		check(t, err)
+		must(t, err)
 		lease, err := through.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, nil)
-		check(t, err)
+		must(t, err)
 		before := lease.ID()
 		proxy.cut.Store(true)
 		if lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 4}) == nil || lease.Bind(ctx, bound) == nil {
 			t.Fatal("the answer was not lost")
 		}
 		proxy.cut.Store(false)
-		check(t, lease.Renew(ctx))
+		must(t, lease.Renew(ctx))
 		l := f.view(t).Leader
 		if !l.Held || l.Session != lease.ID() || (l.Session != before) != done {
 			t.Errorf("done %v: the lease is %s, was %s, and the leader is %+v", done, lease.ID(), before, l)
 		}
-		check(t, lease.Bind(ctx, bound))
+		must(t, lease.Bind(ctx, bound))
 		if bound := f.view(t).Leader; bound.Ready != done || (bound.Timeline == 4) != done {
 			t.Errorf("done %v: Bind changed the leader key to %+v", done, bound)
 		}
-		check(t, lease.Release(ctx))
+		must(t, lease.Release(ctx))
 		if f.view(t).Leader.Held {
 			t.Error("the lock is still held after Release")
 		}
@@ -236,15 +236,15 @@ func (f *fixture) failingClient(t *testing.T, path string, code int) (*registry.
 	}))
 	t.Cleanup(server.Close)
 	c, err := registry.Open(registry.Config{Address: server.Listener.Addr().String(), Token: f.server.Token})
-	check(t, err)
+	must(t, err)
 	return c, &failures
 }
 
 // Commands retry after any server error. Daemons get the error at once.
 func testRetry(t *testing.T, f *fixture) {
 	ctx := t.Context()
-	check(t, f.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
-	check(t, f.Store.AddNode(ctx, cluster.Node{Name: "beta", Address: "10.0.0.2", Kind: cluster.Manager}))
+	must(t, f.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, f.Store.AddNode(ctx, cluster.Node{Name: "beta", Address: "10.0.0.2", Kind: cluster.Manager}))
 	for path, call := range map[string]func(*registry.Client) error{
 		"/v1/health":  func(c *registry.Client) error { _, err := c.Checks.Health(ctx); return err },
 		"/v1/catalog": func(c *registry.Client) error { return c.Raft.RemovePeer(ctx, "beta") },
@@ -253,15 +253,15 @@ func testRetry(t *testing.T, f *fixture) {
 		c, failures := f.failingClient(t, path, http.StatusInternalServerError)
 		failures.Store(3)
 		want(t, call(c), registry.ErrUnavailable)
-		check(t, registry.Retry(ctx, func() error { return call(c) }))
+		must(t, registry.Retry(ctx, func() error { return call(c) }))
 	}
 
 	// A transfer is the exception: the agent changes to a working server only after an error.
 	c, failures := f.failingClient(t, "/v1/operator/raft", http.StatusInternalServerError)
 	servers, err := f.Raft.Servers(ctx)
-	check(t, err)
+	must(t, err)
 	failures.Store(1)
-	check(t, c.Raft.Transfer(ctx, servers[0].Node))
+	must(t, c.Raft.Transfer(ctx, servers[0].Node))
 }
 
 // A Consul leader that has just started denies sessions that are still in its log.
@@ -269,8 +269,8 @@ func testSessionNotKnownYet(t *testing.T, f *fixture) {
 	lease := f.acquire(t, time.Minute)
 	c, failures := f.failingClient(t, "/v1/session/renew", http.StatusNotFound)
 	failures.Store(1)
-	check(t, c.Lock.Renew(t.Context(), lease.ID()))
-	check(t, lease.Release(t.Context()))
+	must(t, c.Lock.Renew(t.Context(), lease.ID()))
+	must(t, lease.Release(t.Context()))
 	want(t, c.Lock.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
 }
 
@@ -319,7 +319,7 @@ func testAcquireEndsWithContext(t *testing.T, f *fixture) {
 	}))
 	t.Cleanup(server.Close)
 	c, err := registry.Open(registry.Config{Address: server.Listener.Addr().String(), Token: f.server.Token})
-	check(t, err)
+	must(t, err)
 	if _, err := c.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, time.Hour, nil); err == nil {
 		t.Fatal("the lock was taken without a transaction")
 	}
@@ -348,26 +348,26 @@ func testLockExpires(t *testing.T, f *fixture) {
 	// Another node can renew the session.
 	next := f.acquire(t, short)
 	for range 12 {
-		check(t, f.server.Client().Lock.Renew(t.Context(), next.ID()))
+		must(t, f.server.Client().Lock.Renew(t.Context(), next.ID()))
 		time.Sleep(short / 4)
 	}
-	check(t, next.Update(t.Context(), cluster.Leader{Node: "a", Epoch: 1, Ready: true}))
+	must(t, next.Update(t.Context(), cluster.Leader{Node: "a", Epoch: 1, Ready: true}))
 }
 
 func testAdopt(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	lease := f.acquire(t, long)
 	again, err := f.server.Client().Lock.Adopt(ctx, "a", 1)
-	check(t, err)
+	must(t, err)
 	if again.ID() != lease.ID() || again.TTL() != long {
 		t.Errorf("adopted %s with TTL %s", again.ID(), again.TTL())
 	}
-	check(t, again.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true}))
+	must(t, again.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true}))
 	_, err = f.Lock.Adopt(ctx, "b", 1)
 	want(t, err, registry.ErrSessionGone)
 	_, err = f.Lock.Adopt(ctx, "a", 2)
 	want(t, err, registry.ErrSessionGone)
-	check(t, again.Release(ctx))
+	must(t, again.Release(ctx))
 	_, err = f.Lock.Adopt(ctx, "a", 1)
 	want(t, err, registry.ErrSessionGone)
 }
@@ -375,13 +375,13 @@ func testAdopt(t *testing.T, f *fixture) {
 func testRelease(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	lease := f.acquire(t, long)
-	check(t, lease.Renew(ctx))
-	check(t, lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 4}))
+	must(t, lease.Renew(ctx))
+	must(t, lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true, Timeline: 4}))
 	if l := f.view(t).Leader; !l.Ready || !l.Held || l.Timeline != 4 {
 		t.Errorf("unexpected leader key: %+v", l)
 	}
-	check(t, lease.Release(ctx))
-	check(t, lease.Release(ctx))
+	must(t, lease.Release(ctx))
+	must(t, lease.Release(ctx))
 	if l := f.view(t).Leader; l.Ready || l.Held || l.Timeline != 4 {
 		t.Errorf("released leader: %+v", l)
 	}
@@ -396,7 +396,7 @@ func testChecks(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	want(t, f.Checks.Post(ctx, cluster.CheckPort, true, ""), registry.ErrNotRegistered)
 	f.registerChecks(t)
-	check(t, f.Checks.Post(ctx, cluster.CheckPort, false, "refused"))
+	must(t, f.Checks.Post(ctx, cluster.CheckPort, false, "refused"))
 	waitFor(t, "the failure is known", func() bool { return f.health(t)["postgres-port"] == registry.CheckState{Output: "refused"} })
 	f.registerChecks(t) // a daemon that restarts
 	if h := f.health(t); h["postgres-port"].OK || !h["postgres-answer"].OK || !h[cluster.SerfHealth].OK {
@@ -409,14 +409,14 @@ func testChecks(t *testing.T, f *fixture) {
 		return func() bool { got, err := f.Checks.InSync(ctx, node); return err == nil && got == wanted }
 	}
 	// An agent that still has to sync a check's output would repair this by itself.
-	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
+	must(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	waitFor(t, "the servers have the output", func() bool { return f.health(t)["postgres-answer"].Output == "answers" })
 	waitFor(t, "the checks are in sync", inSync(true))
 	f.passOnAgentOnly(t, cluster.CheckAnswer)
 	if !inSync(false)() || f.health(t)["postgres-answer"].OK {
 		t.Errorf("the servers have %+v, want a failing check that is out of sync", f.health(t))
 	}
-	check(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
+	must(t, f.Checks.Post(ctx, cluster.CheckAnswer, true, "answers"))
 	if !inSync(false)() {
 		t.Error("an unchanged post was synced to the servers")
 	}
@@ -427,9 +427,9 @@ func testChecks(t *testing.T, f *fixture) {
 	}
 
 	// A check without updates fails when its TTL expires.
-	check(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Second}))
+	must(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Second}))
 	waitFor(t, "the TTL ends", func() bool { return !f.health(t)["postgres-answer"].OK })
-	check(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
+	must(t, f.Checks.Register(ctx, f.server.Config.Name, map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
 	waitFor(t, "the port check is still there", func() bool { return len(f.health(t)) == 3 })
 	if f.health(t)["postgres-answer"].OK {
 		t.Error("registering again made a check pass whose TTL had ended")

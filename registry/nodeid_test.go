@@ -19,7 +19,7 @@ func listAs(t *testing.T, raw *api.Client, node, address, id string) {
 	t.Helper()
 	for _, id := range []string{"", id} {
 		_, err := raw.Catalog().Register(&api.CatalogRegistration{ID: id, Node: node, Address: address}, nil)
-		check(t, err)
+		must(t, err)
 	}
 }
 
@@ -33,17 +33,17 @@ func TestAgentWithNewNodeID(t *testing.T) {
 	handler, _ := g.as(t, "m", registry.HolderHandlerRunner)
 	_, raw := g.as(t, "m", registry.HolderOperator)
 	inSync := func() (bool, error) { return checker.Checks.InSync(ctx, "m") }
-	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
-		check(t, checks(ctx, checker, nil))
+	must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+		must(t, checks(ctx, checker, nil))
 		health, err := g.root.Checks.Health(ctx)
 		return health["m"][cluster.SerfHealth].OK && health["m"][string(cluster.CheckAnswer)].OK, err
 	}))
 	lease, err := handler.Lock.Acquire(ctx, cluster.Leader{Node: "m", Epoch: 1}, time.Hour, nil)
-	check(t, err)
+	must(t, err)
 
 	listAs(t, raw, "m", address, registry.NewSecret())
 	g.Restart()
-	check(t, checker.Checks.Post(ctx, cluster.CheckAnswer, false, "down"))
+	must(t, checker.Checks.Post(ctx, cluster.CheckAnswer, false, "down"))
 	if ok, err := inSync(); ok || err != nil {
 		t.Fatalf("the servers accept the agent's ID: %v, %v", ok, err)
 	}
@@ -53,9 +53,9 @@ func TestAgentWithNewNodeID(t *testing.T) {
 		}
 	}
 	// check-runner does this when the servers are out of sync.
-	check(t, checker.Checks.Register(ctx, "m", map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
-	check(t, wait.Until(ctx, 20*time.Millisecond, inSync))
-	check(t, lease.Renew(ctx))
+	must(t, checker.Checks.Register(ctx, "m", map[cluster.Check]time.Duration{cluster.CheckAnswer: time.Hour}))
+	must(t, wait.Until(ctx, 20*time.Millisecond, inSync))
+	must(t, lease.Renew(ctx))
 }
 
 // A copy of a node has its name and its tokens, but another address.
@@ -72,12 +72,12 @@ func TestCopyOfNodeKeepsOutOfTheCatalog(t *testing.T) {
 		})
 	}
 	start("127.10.1.73")
-	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+	must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
 		health, err := g.root.Checks.Health(ctx)
 		return health["r"][cluster.SerfHealth].OK, err
 	}))
 	agent, err := start("127.10.1.74").Client().As(g.secrets["r"][registry.HolderAgent])
-	check(t, err)
+	must(t, err)
 	if updated, err := agent.Agent.UpdateNodeID(ctx, "r"); updated || err != nil {
 		t.Errorf("the copy has replaced the node's ID: %v, %v", updated, err)
 	}

@@ -56,7 +56,7 @@ func (s *tlsServer) testAnonymousWrites(t *testing.T) {
 	t.Run("no registration by a prefix of a node's ID", func(t *testing.T) {
 		const id = "0badc0de-1111-4222-8333-444455556666"
 		_, err := s.raw.Catalog().Register(&api.CatalogRegistration{ID: id, Node: "victim", Address: "127.10.1.94"}, nil)
-		check(t, err)
+		must(t, err)
 		attack := &api.CatalogRegistration{ID: id, Node: id[:8], SkipNodeUpdate: true}
 		if _, err = s.raw.Catalog().Register(attack, &api.WriteOptions{Token: "anonymous"}); !refused(err) {
 			t.Errorf("a registration without a token: got %v, want it refused", err)
@@ -126,7 +126,7 @@ func (s *tlsServer) testTransactionLimits(t *testing.T) {
 	refuse("an entry over 1 MiB", "too large", s.Token, slices.Repeat([]object{set}, 32)...)
 	t.Run("the largest value of the HTTP API passes", func(t *testing.T) {
 		_, err := s.raw.KV().Put(&api.KVPair{Key: "u", Value: make([]byte, 512<<10)}, nil)
-		check(t, err)
+		must(t, err)
 	})
 }
 
@@ -140,7 +140,7 @@ func (s *tlsServer) testLeaseAttacks(t *testing.T) {
 				t.Errorf("the server did not refuse the operation: %q", answer)
 			}
 			entry, _, err := s.raw.Session().Info(session, nil)
-			check(t, err)
+			must(t, err)
 			if entry == nil {
 				t.Error("the active node's session has ended")
 			}
@@ -176,10 +176,10 @@ func testServerWithoutTLS(t *testing.T) {
 	conf.Address, conf.Kind, conf.Bootstrap, conf.Join = "127.10.1.96", cluster.Runner, false, []string{impostor.Config.Address}
 	agent := registrytest.StartWith(t, conf)
 	node, err := certs.Dir(filepath.Dir(conf.CAFile)).ClientTLS(conf.Name)
-	check(t, err)
+	must(t, err)
 	raw, err := api.NewClient(&api.Config{Address: agent.Address, Scheme: "https",
 		HttpClient: &http.Client{Transport: &http.Transport{TLSClientConfig: node}}})
-	check(t, err)
+	must(t, err)
 
 	// The impostor's Raft has nobody to transfer to, and says so if it gets the request.
 	const answered, dialFailed = "cannot find peer", "transport: Error while dialing"
@@ -204,11 +204,11 @@ func testRelabeledGossip(t *testing.T) {
 	const encrypted, versionAt = 10, 5
 	exchange := func(message []byte) []byte {
 		conn, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(conf.Address, "8301"))
-		check(t, err)
+		must(t, err)
 		defer conn.Close()
-		check(t, conn.SetDeadline(time.Now().Add(deadline)))
+		must(t, conn.SetDeadline(time.Now().Add(deadline)))
 		_, err = conn.Write(message)
-		check(t, err)
+		must(t, err)
 		answer, err := io.ReadAll(conn)
 		if err != nil || len(answer) <= versionAt {
 			t.Fatalf("the agent has not refused %x: got %x, %v", message, answer, err)
@@ -230,13 +230,13 @@ func testLargeGossip(t *testing.T) {
 	message := append(binary.BigEndian.AppendUint32([]byte{encrypted}, size), make([]byte, size-1)...)
 	send := func(timeout time.Duration) error {
 		conn, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(conf.Address, "8301"))
-		check(t, err)
+		must(t, err)
 		t.Cleanup(func() { conn.Close() })
-		check(t, conn.SetDeadline(time.Now().Add(timeout)))
+		must(t, conn.SetDeadline(time.Now().Add(timeout)))
 		_, err = conn.Write(message)
 		return err
 	}
-	check(t, send(deadline))
+	must(t, send(deadline))
 	if send(time.Second) == nil {
 		t.Error("the agent holds 20 MiB for each connection of a stranger")
 	}
@@ -258,20 +258,20 @@ func newTLSServer(t *testing.T, address string) *tlsServer {
 	s := &tlsServer{Server: registrytest.StartWith(t, conf), runner: secrets()}
 
 	node, err := dir.ClientTLS(conf.Name)
-	check(t, err)
+	must(t, err)
 	root, err := registry.Open(registry.Config{Address: s.Address, Token: s.Token, TLS: node})
-	check(t, err)
+	must(t, err)
 	t.Cleanup(root.Close)
 	waitFor(t, "the ACLs work", func() bool { return root.ACL.Bootstrap(t.Context()) == nil })
-	check(t, root.ACL.Grant(t.Context(), cluster.Node{Name: "r", Kind: cluster.Runner}, s.runner))
+	must(t, root.ACL.Grant(t.Context(), cluster.Node{Name: "r", Kind: cluster.Runner}, s.runner))
 	s.raw, err = api.NewClient(&api.Config{Address: s.Address, Scheme: "https", Token: s.Token,
 		HttpClient: &http.Client{Transport: &http.Transport{TLSClientConfig: node}}})
-	check(t, err)
+	must(t, err)
 
 	text, err := dir.IssuePostgres(conf.Name, address, netip.Addr{})
-	check(t, err)
+	must(t, err)
 	s.postgres, err = tls.X509KeyPair(text, text)
-	check(t, err)
+	must(t, err)
 	return s
 }
 
@@ -281,9 +281,9 @@ func (s *tlsServer) newLease(t *testing.T) string {
 	_, err := s.raw.Catalog().Register(&api.CatalogRegistration{Node: "active", Address: "127.10.1.92",
 		Service: &api.AgentService{ID: "checks", Service: "understudy-active"},
 		Check:   &api.AgentCheck{CheckID: "answer", ServiceID: "checks", Status: api.HealthPassing}}, nil)
-	check(t, err)
+	must(t, err)
 	session, _, err := s.raw.Session().Create(&api.SessionEntry{Node: "active", NodeChecks: []string{"answer"}}, nil)
-	check(t, err)
+	must(t, err)
 	return session
 }
 
@@ -291,11 +291,11 @@ func (s *tlsServer) newLease(t *testing.T) string {
 func (s *tlsServer) dial(t *testing.T, protocol byte, own ...tls.Certificate) *tls.Conn {
 	t.Helper()
 	conn, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", net.JoinHostPort(s.Config.Address, "8300"))
-	check(t, err)
+	must(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
-	check(t, conn.SetDeadline(time.Now().Add(deadline)))
+	must(t, conn.SetDeadline(time.Now().Add(deadline)))
 	_, err = conn.Write([]byte{protocol})
-	check(t, err)
+	must(t, err)
 	return tls.Client(conn, &tls.Config{InsecureSkipVerify: true, Certificates: own})
 }
 
@@ -306,10 +306,10 @@ func (s *tlsServer) transact(t *testing.T, token string, ops ...object) string {
 	request := pack([]byte{consulRPC}, object{"ServiceMethod": "Txn.Apply"})
 	request = pack(request, object{"Datacenter": registry.Datacenter, "Token": token, "Ops": ops})
 	_, err := conn.Write(request)
-	check(t, err)
+	must(t, err)
 	answer := make([]byte, 4096)
 	n, err := conn.Read(answer)
-	check(t, err)
+	must(t, err)
 	return string(answer[:n])
 }
 
@@ -345,28 +345,28 @@ func TestConsulKeepsAServerThatReusesAnAddress(t *testing.T) {
 	c := s.Client()
 	removed := registrytest.Join(t, reused, first)
 	removed.Kill()
-	check(t, registry.Retry(ctx, func() error { return c.Raft.RemovePeer(ctx, removed.Config.Name) }))
-	check(t, c.Raft.EnsureAutopilot(ctx))
+	must(t, registry.Retry(ctx, func() error { return c.Raft.RemovePeer(ctx, removed.Config.Name) }))
+	must(t, c.Raft.EnsureAutopilot(ctx))
 
 	conf := removed.Config
 	conf.Name, conf.DataDir = "successor", t.TempDir()
 	// As in a join. Without the record, Consul names the new server after either one, at random.
-	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
-	check(t, c.Store.AddNode(ctx, cluster.Node{Name: conf.Name, Kind: cluster.Manager, Address: reused}))
+	must(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, c.Store.AddNode(ctx, cluster.Node{Name: conf.Name, Kind: cluster.Manager, Address: reused}))
 	registrytest.StartWith(t, conf)
-	check(t, c.Raft.WaitVoter(ctx, conf.Name))
-	check(t, c.Raft.Transfer(ctx, conf.Name))
+	must(t, c.Raft.WaitVoter(ctx, conf.Name))
+	must(t, c.Raft.Transfer(ctx, conf.Name))
 
 	raw, err := api.NewClient(&api.Config{Address: s.Address, Token: s.Token})
-	check(t, err)
-	check(t, raw.Agent().ForceLeavePrune(removed.Config.Name))
-	check(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
+	must(t, err)
+	must(t, raw.Agent().ForceLeavePrune(removed.Config.Name))
+	must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
 		members, err := raw.Agent().Members(false)
 		return len(members) == 2, err
 	}))
 	for range 10 { // the server handles the event a moment later
 		_, err = c.Store.View(ctx)
-		check(t, err)
+		must(t, err)
 		time.Sleep(50 * time.Millisecond)
 	}
 }
@@ -379,18 +379,18 @@ func TestConsulKeepsItsTermWithoutAMajority(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	leader := registrytest.Start(t, first)
-	check(t, leader.Client().Raft.EnsureAutopilot(ctx))
+	must(t, leader.Client().Raft.EnsureAutopilot(ctx))
 	s := registrytest.Join(t, second, first)
-	check(t, leader.Client().Raft.WaitVoter(ctx, s.Config.Name))
+	must(t, leader.Client().Raft.WaitVoter(ctx, s.Config.Name))
 	raw, err := api.NewClient(&api.Config{Address: s.Address, Token: leader.Token})
-	check(t, err)
+	must(t, err)
 	raft := func(key string) any {
 		self, err := raw.Agent().Self()
-		check(t, err)
+		must(t, err)
 		return self["Stats"]["raft"].(map[string]any)[key]
 	}
 	// This write needs the second server, which thereby learns that it is a voter.
-	check(t, leader.Client().Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, leader.Client().Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
 	leader.Kill()
 	waitFor(t, "the other server is a candidate", func() bool { return raft("state") == "Candidate" })
 	before := raft("term")
@@ -401,7 +401,7 @@ func TestConsulKeepsItsTermWithoutAMajority(t *testing.T) {
 
 	// Our builds with Raft 1.5 close the connection at a pre-vote. That must not prevent an election.
 	former, err := (&net.ListenConfig{}).Listen(ctx, "tcp", net.JoinHostPort(first, "8300"))
-	check(t, err)
+	must(t, err)
 	defer former.Close()
 	go func() {
 		for conn, err := former.Accept(); err == nil; conn, err = former.Accept() {
@@ -420,14 +420,14 @@ func TestConsulEndsOnlyExpiredSessions(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	paused := registrytest.Start(t, first)
-	check(t, paused.Client().Raft.EnsureAutopilot(ctx))
+	must(t, paused.Client().Raft.EnsureAutopilot(ctx))
 	second, third := registrytest.Join(t, "127.10.1.206", first), registrytest.Join(t, "127.10.1.207", first)
 	c := second.Client()
 	for _, s := range []*registrytest.Server{second, third} {
-		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+		must(t, c.Raft.WaitVoter(ctx, s.Config.Name))
 	}
 	lease, err := c.Lock.Acquire(ctx, cluster.Leader{Node: second.Config.Name, Epoch: 1}, ttl, nil)
-	check(t, err)
+	must(t, err)
 
 	paused.Signal(syscall.SIGSTOP)
 	overdue := time.After(2 * ttl)
@@ -469,5 +469,5 @@ func TestConsulEndsOnlyExpiredSessions(t *testing.T) {
 	}
 
 	<-retried
-	check(t, registry.Retry(ctx, func() error { return lease.Renew(ctx) }))
+	must(t, registry.Retry(ctx, func() error { return lease.Renew(ctx) }))
 }

@@ -19,13 +19,13 @@ func TestServerThatGossipForgotIsRemoved(t *testing.T) {
 	defer cancel()
 	first := registrytest.Start(t, "127.10.1.221")
 	c := first.Client()
-	check(t, c.Raft.EnsureAutopilot(ctx))
-	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, c.Raft.EnsureAutopilot(ctx))
+	must(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
 	second := registrytest.Join(t, "127.10.1.222", first.Config.Address)
 	dead := registrytest.Join(t, "127.10.1.223", first.Config.Address)
 	for _, s := range []*registrytest.Server{first, second, dead} {
-		check(t, c.Store.AddNode(ctx, cluster.Node{Name: s.Config.Name, Address: s.Config.Address, Kind: cluster.Manager}))
-		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+		must(t, c.Store.AddNode(ctx, cluster.Node{Name: s.Config.Name, Address: s.Config.Address, Kind: cluster.Manager}))
+		must(t, c.Raft.WaitVoter(ctx, s.Config.Name))
 	}
 	dead.Kill()
 	second.Kill()
@@ -34,16 +34,16 @@ func TestServerThatGossipForgotIsRemoved(t *testing.T) {
 
 	remove := func(name string, wantLeft int) {
 		t.Helper()
-		check(t, registry.Retry(ctx, func() error { return c.Raft.RemovePeer(ctx, name) }))
+		must(t, registry.Retry(ctx, func() error { return c.Raft.RemovePeer(ctx, name) }))
 		servers, err := c.Raft.Servers(ctx)
-		check(t, err)
+		must(t, err)
 		if len(servers) != wantLeft {
 			t.Fatalf("after the removal of %s, got the servers %+v, want %d", name, servers, wantLeft)
 		}
 	}
 	remove("another", 3) // a member keeps its server
-	check(t, c.Store.RemoveNode(ctx, dead.Config.Name, first.Config.Name))
-	check(t, c.Store.AddNode(ctx, cluster.Node{Name: dead.Config.Name, Address: "127.10.1.224", Kind: cluster.Manager}))
+	must(t, c.Store.RemoveNode(ctx, dead.Config.Name, first.Config.Name))
+	must(t, c.Store.AddNode(ctx, cluster.Node{Name: dead.Config.Name, Address: "127.10.1.224", Kind: cluster.Manager}))
 	remove("another", 2) // its name is in use again
 }
 
@@ -54,24 +54,24 @@ func TestDeadServerOfARemovedNodeIsRemoved(t *testing.T) {
 	defer cancel()
 	first := registrytest.Start(t, "127.10.1.231")
 	c := first.Client()
-	check(t, c.Raft.EnsureAutopilot(ctx))
-	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, c.Raft.EnsureAutopilot(ctx))
+	must(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
 	running := registrytest.Join(t, "127.10.1.232", first.Config.Address)
 	dead := registrytest.Join(t, "127.10.1.233", first.Config.Address)
 	for _, s := range []*registrytest.Server{running, dead} {
-		check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+		must(t, c.Raft.WaitVoter(ctx, s.Config.Name))
 	}
 	secrets := registry.Secrets{}
 	for _, h := range registry.Holders() {
 		secrets[h] = registry.NewSecret()
 	}
-	check(t, c.ACL.Grant(ctx, cluster.Node{Name: first.Config.Name, Kind: cluster.Manager}, secrets))
+	must(t, c.ACL.Grant(ctx, cluster.Node{Name: first.Config.Name, Kind: cluster.Manager}, secrets))
 	watcher, err := c.As(secrets[registry.HolderConsulWatcher])
-	check(t, err)
+	must(t, err)
 	defer watcher.Close()
 
 	dead.Kill()
-	check(t, wait.Until(ctx, 200*time.Millisecond, func() (bool, error) {
+	must(t, wait.Until(ctx, 200*time.Millisecond, func() (bool, error) {
 		names, err := c.Gossip.Running(ctx)
 		return !slices.Contains(names, dead.Config.Name), err
 	}))
@@ -106,11 +106,11 @@ func TestServerAtReusedAddressIsKept(t *testing.T) {
 	ctx := t.Context()
 	s := registrytest.Start(t, address)
 	c := s.Client()
-	check(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
-	check(t, c.Store.AddNode(ctx, cluster.Node{Name: "successor", Address: address, Kind: cluster.Manager}))
+	must(t, c.Store.CreateCluster(ctx, cluster.Info{ID: "c1", Schema: cluster.Schema}))
+	must(t, c.Store.AddNode(ctx, cluster.Node{Name: "successor", Address: address, Kind: cluster.Manager}))
 	if leader, _, err := c.Raft.Leader(ctx); leader != "successor" {
 		t.Errorf("the leader is %q, %v; want successor", leader, err)
 	}
-	check(t, c.Raft.Transfer(ctx, "successor"))
-	check(t, c.Raft.RemovePeer(ctx, s.Config.Name)) // Raft would refuse to remove its only voter
+	must(t, c.Raft.Transfer(ctx, "successor"))
+	must(t, c.Raft.RemovePeer(ctx, s.Config.Name)) // Raft would refuse to remove its only voter
 }

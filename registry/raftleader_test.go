@@ -26,7 +26,7 @@ func TestSilentLeader(t *testing.T) {
 	s := registrytest.Start(t, address)
 	c := s.Client()
 	stranger, err := registry.Open(registry.Config{Address: s.Address, Token: "anonymous"})
-	check(t, err)
+	must(t, err)
 	defer stranger.Close()
 	expect := func(when string, c *registry.Client, limit time.Duration, want string) {
 		t.Helper()
@@ -48,11 +48,11 @@ func TestCampaignReplacesALeaderThatIsHeard(t *testing.T) {
 	defer cancel()
 	c := registrytest.Start(t, first).Client()
 	s := registrytest.Join(t, second, first)
-	check(t, registry.Retry(ctx, func() error { return c.Raft.EnsureAutopilot(ctx) }))
-	check(t, c.Raft.WaitVoter(ctx, s.Config.Name))
+	must(t, registry.Retry(ctx, func() error { return c.Raft.EnsureAutopilot(ctx) }))
+	must(t, c.Raft.WaitVoter(ctx, s.Config.Name))
 
 	stranger, err := registry.Open(registry.Config{Address: s.Address, Token: "anonymous"})
-	check(t, err)
+	must(t, err)
 	defer stranger.Close()
 	if err := registry.Retry(ctx, func() error { return stranger.Raft.Campaign(ctx) }); !errors.Is(err, registry.ErrRefused) {
 		t.Errorf("without a token: got %v, want it refused", err)
@@ -60,7 +60,7 @@ func TestCampaignReplacesALeaderThatIsHeard(t *testing.T) {
 
 	// A server loses the election if its log lacks an entry just then.
 	own := s.Client()
-	check(t, wait.Until(ctx, time.Second, func() (bool, error) {
+	must(t, wait.Until(ctx, time.Second, func() (bool, error) {
 		leader, ok, err := own.Raft.Leader(ctx)
 		if err != nil || !ok || leader == s.Config.Name {
 			return err == nil && ok, nil
@@ -93,13 +93,13 @@ func TestAStalledConnectionToTheLeaderIsReplaced(t *testing.T) {
 	follower := registrytest.Join(t, second, first)
 	c := follower.Client()
 	read := func() error { _, err := c.Store.View(t.Context()); return err }
-	check(t, registry.Retry(t.Context(), read))
+	must(t, registry.Retry(t.Context(), read))
 	toLeader := func(_, peer netip.AddrPort) bool { return peer.Addr().String() == first }
 	if dropIncoming(t, follower.PID(), toLeader) == 0 {
 		t.Fatal("the follower has no connection to the leader")
 	}
 	// Without our edit, Consul closes the connection when it is 40 s old.
-	check(t, registry.RetryFor(t.Context(), 20*time.Second, read))
+	must(t, registry.RetryFor(t.Context(), 20*time.Second, read))
 }
 
 // Gossip gives up on a busy server sooner than Raft does. Leases must not depend on it.
@@ -115,7 +115,7 @@ func TestRequestsReachALeaderThatGossipHasLost(t *testing.T) {
 	runner := registrytest.StartWith(t, registry.AgentConfig{Name: "r", Kind: cluster.Runner, Address: "127.10.70.3",
 		Join: []string{first, second}, DataDir: t.TempDir(), Tokens: leader.Config.Tokens})
 	read := func() error { _, err := c.Store.View(t.Context()); return err }
-	check(t, registry.Retry(t.Context(), read))
+	must(t, registry.Retry(t.Context(), read))
 
 	dropIncoming(t, leader.PID(), func(own, _ netip.AddrPort) bool { return own.Port() == gossipPort })
 	waitFor(t, "gossip counts the leader as failed", func() bool {
@@ -123,7 +123,7 @@ func TestRequestsReachALeaderThatGossipHasLost(t *testing.T) {
 		return err == nil && !slices.Contains(alive, leader.Config.Name)
 	})
 	for range 10 { // Consul's server learns of that a moment later
-		check(t, read())
+		must(t, read())
 		time.Sleep(10 * time.Millisecond)
 	}
 
@@ -140,10 +140,10 @@ func TestRequestsReachALeaderThatGossipHasLost(t *testing.T) {
 func dropIncoming(t *testing.T, pid int, chosen func(own, peer netip.AddrPort) bool) (count int) {
 	t.Helper()
 	process, err := unix.PidfdOpen(pid, 0)
-	check(t, err)
+	must(t, err)
 	defer unix.Close(process)
 	files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
-	check(t, err)
+	must(t, err)
 	dropAll := &unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
 	for _, file := range files {
 		number, _ := strconv.Atoi(file.Name())
@@ -151,12 +151,12 @@ func dropIncoming(t *testing.T, pid int, chosen func(own, peer netip.AddrPort) b
 		if errors.Is(err, unix.EBADF) { // closed meanwhile
 			continue
 		}
-		check(t, err)
+		must(t, err)
 		if chosen(addrPort(unix.Getsockname(fd)), addrPort(unix.Getpeername(fd))) {
-			check(t, unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
+			must(t, unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
 			count++
 		}
-		check(t, unix.Close(fd))
+		must(t, unix.Close(fd))
 	}
 	return count
 }

@@ -32,12 +32,12 @@ func TestReconcileAfterRevert(t *testing.T) {
 	all := append([]*registrytest.Server{kept}, reverted...)
 	snapshots := []string{t.TempDir(), t.TempDir()}
 	for _, s := range reverted {
-		check(t, kept.Client().Raft.WaitVoter(ctx, s.Config.Name))
+		must(t, kept.Client().Raft.WaitVoter(ctx, s.Config.Name))
 	}
 	writeKey(ctx, t, "test/common", all...)
 	for i, s := range reverted {
 		s.Signal(syscall.SIGSTOP)
-		check(t, os.CopyFS(snapshots[i], os.DirFS(s.Config.DataDir)))
+		must(t, os.CopyFS(snapshots[i], os.DirFS(s.Config.DataDir)))
 		s.Signal(syscall.SIGCONT)
 	}
 	writeKey(ctx, t, "test/before-revert", all...)
@@ -47,8 +47,8 @@ func TestReconcileAfterRevert(t *testing.T) {
 		s.Kill()
 	}
 	for i, s := range reverted {
-		check(t, os.RemoveAll(s.Config.DataDir))
-		check(t, os.CopyFS(s.Config.DataDir, os.DirFS(snapshots[i])))
+		must(t, os.RemoveAll(s.Config.DataDir))
+		must(t, os.CopyFS(s.Config.DataDir, os.DirFS(snapshots[i])))
 		s.StartAlone()
 	}
 	writeKey(ctx, t, "test/after-revert", reverted...)
@@ -58,7 +58,7 @@ func TestReconcileAfterRevert(t *testing.T) {
 		t.Fatalf("the servers agree by themselves, on %v", a)
 	}
 
-	check(t, kept.Client().Raft.Reconcile(ctx))
+	must(t, kept.Client().Raft.Reconcile(ctx))
 	writeKey(ctx, t, "test/reconciled", all...)
 	for _, s := range reverted {
 		if a, b := localKeys(t, kept), localKeys(t, s); !slices.Equal(a, b) {
@@ -79,9 +79,9 @@ func TestReconcileSurvivesAResetConnection(t *testing.T) {
 	}))
 	defer agent.Close()
 	c, err := registry.Open(registry.Config{Address: agent.Listener.Addr().String()})
-	check(t, err)
+	must(t, err)
 	defer c.Close()
-	check(t, c.Raft.Reconcile(t.Context()))
+	must(t, c.Raft.Reconcile(t.Context()))
 	if n := restores.Load(); n != 1 {
 		t.Errorf("%d restores, want 1", n)
 	}
@@ -90,7 +90,7 @@ func TestReconcileSurvivesAResetConnection(t *testing.T) {
 // writeKey writes a key until all the servers have it.
 func writeKey(ctx context.Context, t *testing.T, key string, servers ...*registrytest.Server) {
 	t.Helper()
-	check(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+	must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
 		_, _ = kvOf(t, servers[0]).Put(&api.KVPair{Key: key}, nil) // fails while there is no leader
 		return !slices.ContainsFunc(servers, func(s *registrytest.Server) bool { return !slices.Contains(localKeys(t, s), key) }), nil
 	}))
@@ -105,6 +105,6 @@ func localKeys(t *testing.T, s *registrytest.Server) []string {
 func kvOf(t *testing.T, s *registrytest.Server) *api.KV {
 	// Consul limits the connections from one address, so the polls must not leave theirs open.
 	c, err := api.NewClient(&api.Config{Address: s.Address, Token: s.Token, Transport: &http.Transport{DisableKeepAlives: true}})
-	check(t, err)
+	must(t, err)
 	return c.KV()
 }

@@ -111,11 +111,11 @@ func (f *fixture) reset(t *testing.T) {
 		t.Fatal(err)
 	}
 	for id := range services {
-		check(t, f.raw.Agent().ServiceDeregister(id))
+		must(t, f.raw.Agent().ServiceDeregister(id))
 	}
 }
 
-func check(t *testing.T, err error) {
+func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -132,13 +132,13 @@ func want(t *testing.T, err, target error) {
 func (f *fixture) view(t *testing.T) cluster.View {
 	t.Helper()
 	v, err := f.Store.View(t.Context())
-	check(t, err)
+	must(t, err)
 	return v
 }
 
 func (f *fixture) createCluster(t *testing.T) {
 	t.Helper()
-	check(t, f.Store.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema, Created: time.Now()}))
+	must(t, f.Store.CreateCluster(t.Context(), cluster.Info{ID: "c1", Schema: cluster.Schema, Created: time.Now()}))
 }
 
 // waitFor waits until f returns true.
@@ -205,9 +205,9 @@ func testPause(t *testing.T, f *fixture) {
 func testOptions(t *testing.T, f *fixture) {
 	f.createCluster(t)
 	_, _, err := f.Store.SetOptions(t.Context(), cluster.Options{"sync_mode": "strict", "priority": "5"})
-	check(t, err)
+	must(t, err)
 	_, got, err := f.Store.SetOptions(t.Context(), cluster.Options{"priority": ""})
-	check(t, err)
+	must(t, err)
 	if len(got) != 1 || f.view(t).Info.Options["sync_mode"] != "strict" {
 		t.Errorf("options: %v", got)
 	}
@@ -217,25 +217,25 @@ func testNodes(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	f.createCluster(t)
 	n := cluster.Node{Name: "n1", Address: "10.0.0.1", Kind: cluster.Manager, Key: "aa"}
-	check(t, f.Store.AddNode(ctx, n))
+	must(t, f.Store.AddNode(ctx, n))
 	n.Version = "2" // the join was repeated after an upgrade
-	check(t, f.Store.AddNode(ctx, n))
+	must(t, f.Store.AddNode(ctx, n))
 	want(t, f.Store.AddNode(ctx, cluster.Node{Name: "n1", Address: "10.0.0.2", Key: "bb"}), registry.ErrNameTaken)
 	want(t, f.Store.UpdateNode(ctx, "n2", func(*cluster.Node) error { return nil }), registry.ErrUnknownNode)
 	refused := errors.New("refused")
 	want(t, f.Store.UpdateNode(ctx, "n1", func(*cluster.Node) error { return refused }), refused)
-	check(t, f.Store.UpdateNode(ctx, "n1", func(n *cluster.Node) error { n.Name, n.Key = "other", "ab"; return nil }))
+	must(t, f.Store.UpdateNode(ctx, "n1", func(n *cluster.Node) error { n.Name, n.Key = "other", "ab"; return nil }))
 	if got := f.view(t).Nodes["n1"]; got.Name != "n1" || got.Key != "ab" {
 		t.Errorf("node: %+v", got)
 	}
 	want(t, f.Store.RemoveNode(ctx, "n2", "op"), registry.ErrUnknownNode)
-	check(t, f.Store.RemoveNode(ctx, "n1", "op"))
-	check(t, f.Store.RemoveNode(ctx, "n1", "op"))
+	must(t, f.Store.RemoveNode(ctx, "n1", "op"))
+	must(t, f.Store.RemoveNode(ctx, "n1", "op"))
 	v := f.view(t)
 	if len(v.Nodes) != 0 || v.Removed["n1"].By != "op" {
 		t.Errorf("after the removal: %+v", v)
 	}
-	check(t, f.Store.AddNode(ctx, n))
+	must(t, f.Store.AddNode(ctx, n))
 	if v := f.view(t); len(v.Removed) != 0 || v.Nodes["n1"].Address != "10.0.0.1" {
 		t.Errorf("after it came back: %+v", v)
 	}
@@ -243,7 +243,7 @@ func testNodes(t *testing.T, f *fixture) {
 
 func testConcurrentUpdates(t *testing.T, f *fixture) {
 	f.createCluster(t)
-	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}))
+	must(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}))
 	var all sync.WaitGroup
 	for range 8 {
 		all.Go(func() {
@@ -300,7 +300,7 @@ func testSync(t *testing.T, f *fixture) {
 	lease := f.acquire(t, long)
 	write := func(index uint64) bool {
 		ok, err := f.Store.SetSync(ctx, lease.ID(), index, set)
-		check(t, err)
+		must(t, err)
 		return ok
 	}
 	if !write(0) || f.view(t).Sync.K != 1 {
@@ -318,7 +318,7 @@ func testSync(t *testing.T, f *fixture) {
 	if !write(again) || write(again) {
 		t.Error("rewriting the same set must advance the index, so that an older write fails")
 	}
-	check(t, lease.Release(ctx))
+	must(t, lease.Release(ctx))
 	_, err = f.Store.SetSync(ctx, lease.ID(), f.view(t).SyncIndex, set)
 	want(t, err, registry.ErrSessionGone)
 }
@@ -340,9 +340,9 @@ func testMalformed(t *testing.T, f *fixture) {
 }
 
 func testAutopilot(t *testing.T, f *fixture) {
-	check(t, f.Raft.EnsureAutopilot(t.Context()))
+	must(t, f.Raft.EnsureAutopilot(t.Context()))
 	conf, err := f.raw.Operator().AutopilotGetConfiguration(nil)
-	check(t, err)
+	must(t, err)
 	if conf.CleanupDeadServers {
 		t.Error("dead servers would be removed")
 	}
@@ -358,21 +358,21 @@ func testEvents(t *testing.T, f *fixture) {
 	var first cluster.Event
 	for i := range registry.MaxEvents + 3 {
 		e, err := f.Events.Append(ctx, cluster.Event{At: start.Add(time.Duration(i) * time.Second), Message: fmt.Sprint(i)})
-		check(t, err)
+		must(t, err)
 		if i == registry.MaxEvents {
 			first = e
 		}
 	}
 	_, err := f.Events.Append(ctx, first) // appended twice
-	check(t, err)
+	must(t, err)
 	all, err := f.Events.List(ctx, time.Time{})
-	check(t, err)
+	must(t, err)
 	sorted := slices.IsSortedFunc(all, func(a, b cluster.Event) int { return a.At.Compare(b.At) })
 	if len(all) != registry.MaxEvents || !sorted || all[0].Message != "3" {
 		t.Errorf("%d events, sorted %v, from %q", len(all), sorted, all[0].Message)
 	}
 	late, err := f.Events.List(ctx, first.At)
-	check(t, err)
+	must(t, err)
 	if len(late) != 3 {
 		t.Errorf("%d events since the third last, want 3", len(late))
 	}
@@ -382,10 +382,10 @@ func testArchive(t *testing.T, f *fixture) {
 	var archived []history.Change
 	for i, daysAgo := range []int{100, 89, 1, 0} {
 		change := history.Change{Epoch: cluster.Epoch(8 + i), Steps: []history.Step{{At: time.Now().AddDate(0, 0, -daysAgo)}}}
-		check(t, f.Monitor.Archive(t.Context(), change, archived))
+		must(t, f.Monitor.Archive(t.Context(), change, archived))
 		var err error
 		archived, err = f.Monitor.Changes(t.Context())
-		check(t, err)
+		must(t, err)
 	}
 	if len(archived) != 3 || archived[0].Epoch != 9 || archived[2].Epoch != 11 {
 		t.Errorf("got %+v, want the epochs 9 to 11", archived)
@@ -398,7 +398,7 @@ func testWatchEvents(t *testing.T, f *fixture) {
 	got := make(chan cluster.Event, 10)
 	append := func(e cluster.Event) {
 		_, err := f.Events.Append(ctx, e)
-		check(t, err)
+		must(t, err)
 	}
 	append(cluster.Event{Message: "before"})
 	go f.Events.Watch(ctx, time.Time{}, func(events []cluster.Event) {
@@ -428,7 +428,7 @@ func testRemovalAfterElection(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	f.createCluster(t)
 	for i, name := range []string{"n1", "n2"} { // first without an elected key, then with one
-		check(t, f.Store.AddNode(ctx, cluster.Node{Name: name, Kind: cluster.Manager}))
+		must(t, f.Store.AddNode(ctx, cluster.Node{Name: name, Kind: cluster.Manager}))
 		elected := errors.New("it is elected")
 		want(t, f.Store.RemoveNodeIf(ctx, name, "op", func(v cluster.View) error {
 			if v.Elected.Node == name {
@@ -438,7 +438,7 @@ func testRemovalAfterElection(t *testing.T, f *fixture) {
 			return err
 		}), elected)
 	}
-	check(t, f.Store.RemoveNodeIf(ctx, "n1", "op", func(v cluster.View) error { return v.CheckRemoval("n1") }))
+	must(t, f.Store.RemoveNodeIf(ctx, "n1", "op", func(v cluster.View) error { return v.CheckRemoval("n1") }))
 	if v := f.view(t); len(v.Removed) != 1 || v.Removed["n1"].By != "op" {
 		t.Errorf("got the tombstones %v, want only that of n1", v.Removed)
 	}

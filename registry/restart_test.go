@@ -17,12 +17,12 @@ import (
 func expireResults(t *testing.T, server *registrytest.Server, at time.Time) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(server.Config.DataDir, "checks/state/*"))
-	check(t, err)
+	must(t, err)
 	for _, file := range files {
 		text, err := os.ReadFile(file)
-		check(t, err)
+		must(t, err)
 		text = regexp.MustCompile(`"Expires":\d+`).ReplaceAll(text, fmt.Appendf(nil, `"Expires":%d`, at.Unix()))
-		check(t, os.WriteFile(file, text, 0o600))
+		must(t, os.WriteFile(file, text, 0o600))
 	}
 }
 
@@ -35,10 +35,10 @@ func TestSessionChecksOutlastARestartOfTheAgent(t *testing.T) {
 	for name := range ttls {
 		ttls[name] = time.Hour
 	}
-	check(t, c.Checks.Register(t.Context(), server.Config.Name, ttls))
+	must(t, c.Checks.Register(t.Context(), server.Config.Name, ttls))
 	for _, late := range []time.Duration{time.Second, 16 * time.Second} {
 		for name := range ttls {
-			check(t, c.Checks.Post(t.Context(), name, true, "works"))
+			must(t, c.Checks.Post(t.Context(), name, true, "works"))
 		}
 		server.Kill()
 		expireResults(t, server, time.Now().Add(-late))

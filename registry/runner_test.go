@@ -36,13 +36,13 @@ func TestRunnerIsTakenOver(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := rawClient(t, g.Server).KV().Delete("understudy/nodes/r", nil)
-			check(t, err)
-			check(t, g.root.Store.AddNode(t.Context(), runner))
+			must(t, err)
+			must(t, g.root.Store.AddNode(t.Context(), runner))
 			before, err := g.root.Store.View(t.Context())
-			check(t, err)
+			must(t, err)
 			write("understudy/nodes/r", record)
 			after, err := g.root.Store.View(t.Context())
-			check(t, err)
+			must(t, err)
 			if !reflect.DeepEqual(after.Nodes, before.Nodes) {
 				t.Errorf("the members are now %.200s", fmt.Sprint(after.Nodes))
 			}
@@ -52,11 +52,11 @@ func TestRunnerIsTakenOver(t *testing.T) {
 	// 'options rollback' applies the old values of the last change that the history lists.
 	t.Run("it rewrites the history", func(t *testing.T) {
 		genuine, err := g.root.Events.Append(t.Context(), cluster.Event{Node: "m", Kind: cluster.EventPause})
-		check(t, err)
+		must(t, err)
 		withEveryToken(func(raw *api.Client) { _, _ = raw.KV().DeleteTree("understudy-events/", nil) })
 		write("understudy-events/f", `{"id": "f", "node": "m", "kind": "options", "data": [{"name": "sync_mode", "old": "async"}]}`)
 		events, err := g.root.Events.List(t.Context(), time.Time{})
-		check(t, err)
+		must(t, err)
 		if len(events) != 1 || events[0].ID != genuine.ID {
 			t.Errorf("the history is now %+v", events)
 		}
@@ -65,7 +65,7 @@ func TestRunnerIsTakenOver(t *testing.T) {
 	t.Run("it poses as the active node in DNS", func(t *testing.T) {
 		_, agent := g.as(t, "r", registry.HolderAgent)
 		_, err := agent.Catalog().Register(&api.CatalogRegistration{Node: "r", Address: runner.Address}, nil)
-		check(t, err)
+		must(t, err)
 		withEveryToken(func(raw *api.Client) {
 			for _, node := range []string{"r", "m"} {
 				_, _ = raw.Catalog().Register(&api.CatalogRegistration{
@@ -89,7 +89,7 @@ func TestRunnerAsksAgainForAPolicy(t *testing.T) {
 	r.AddLimits(`"rpc_rate": 2, "rpc_max_burst": 1`)
 	r.StartAlone()
 	raw, err := api.NewClient(&api.Config{Address: r.Address, Token: g.secrets["r"][registry.HolderHandlerRunner]})
-	check(t, err)
+	must(t, err)
 	waitFor(t, "the agent accepts the token", func() bool {
 		_, err := raw.Agent().Self()
 		return err == nil

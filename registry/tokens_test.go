@@ -23,8 +23,8 @@ func testTokens(t *testing.T, f *fixture) {
 		{ID: "free"}, {ID: "late"}, {ID: "for-b", Node: "b"}, {ID: "runners", Kind: cluster.Runner},
 	} {
 		token.SecretHash, token.Created, token.Expires = "hash", now, now.Add(time.Minute)
-		check(t, f.Tokens.Create(t.Context(), token))
-		check(t, f.Tokens.Create(t.Context(), token)) // a retry after a lost response
+		must(t, f.Tokens.Create(t.Context(), token))
+		must(t, f.Tokens.Create(t.Context(), token)) // a retry after a lost response
 		token.SecretHash = "other"
 		if f.Tokens.Create(t.Context(), token) == nil {
 			t.Error("CreateToken accepted the same ID with another secret")
@@ -54,13 +54,13 @@ func testTokens(t *testing.T, f *fixture) {
 			t.Errorf("%s: %v, want %v", step.what, err, step.want)
 		}
 	}
-	check(t, f.Tokens.Revoke(t.Context(), "free"))
+	must(t, f.Tokens.Revoke(t.Context(), "free"))
 	want(t, f.Tokens.Revoke(t.Context(), "free"), registry.ErrTokenUnknown)
 
 	// Creating a token a week later deletes the expired ones.
-	check(t, f.Tokens.Create(t.Context(), registry.Token{ID: "new", Created: now.Add(168 * time.Hour)}))
+	must(t, f.Tokens.Create(t.Context(), registry.Token{ID: "new", Created: now.Add(168 * time.Hour)}))
 	left, err := f.Tokens.List(t.Context())
-	check(t, err)
+	must(t, err)
 	if len(left) != 1 || left[0].ID != "new" {
 		t.Errorf("tokens: %+v", left)
 	}
@@ -72,15 +72,15 @@ func testTokenNameInUse(t *testing.T, f *fixture) {
 	f.createCluster(t)
 	by := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k1"}
 	for _, id := range []string{"first", "second"} {
-		check(t, f.Tokens.Create(t.Context(), registry.Token{ID: id, Created: now, Expires: now.Add(time.Hour)}))
+		must(t, f.Tokens.Create(t.Context(), registry.Token{ID: id, Created: now, Expires: now.Add(time.Hour)}))
 	}
-	check(t, f.Tokens.Use(t.Context(), "first", secret(""), by, now))
-	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "a"}))
-	check(t, f.Tokens.Use(t.Context(), "first", secret(""), by, now))
+	must(t, f.Tokens.Use(t.Context(), "first", secret(""), by, now))
+	must(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "a"}))
+	must(t, f.Tokens.Use(t.Context(), "first", secret(""), by, now))
 	by.Key = "k2"
 	want(t, f.Tokens.Use(t.Context(), "second", secret(""), by, now), registry.ErrNameTaken)
 	tokens, err := f.Tokens.List(t.Context())
-	check(t, err)
+	must(t, err)
 	if tokens[1].Used != nil {
 		t.Error("the refused attempt used up the token")
 	}
@@ -90,11 +90,11 @@ func testTokenNameInUse(t *testing.T, f *fixture) {
 func testTokensOfRemoved(t *testing.T, f *fixture) {
 	now := time.Now()
 	f.createCluster(t)
-	check(t, f.Tokens.Create(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
+	must(t, f.Tokens.Create(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
 	by := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k"}
-	check(t, f.Tokens.Use(t.Context(), "x", secret(""), by, now))
-	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "a"}))
-	check(t, f.Store.RemoveNode(t.Context(), "a", "op"))
+	must(t, f.Tokens.Use(t.Context(), "x", secret(""), by, now))
+	must(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "a"}))
+	must(t, f.Store.RemoveNode(t.Context(), "a", "op"))
 	want(t, f.Tokens.Use(t.Context(), "x", secret(""), by, now), registry.ErrTokenUnknown)
 }
 
@@ -102,14 +102,14 @@ func testTokensOfRemoved(t *testing.T, f *fixture) {
 func testTokensOfInterruptedRemoval(t *testing.T, f *fixture) {
 	ctx, now := t.Context(), time.Now()
 	f.createCluster(t)
-	check(t, f.Tokens.Create(ctx, registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
+	must(t, f.Tokens.Create(ctx, registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
 	acl := registry.NewSecret()
-	check(t, f.ACL.CreateAdmission(ctx, "x", acl, time.Hour))
+	must(t, f.ACL.CreateAdmission(ctx, "x", acl, time.Hour))
 	admission, err := f.As(acl)
-	check(t, err)
+	must(t, err)
 	by, n := registry.TokenUse{Node: "a", Kind: cluster.Manager, Key: "k"}, cluster.Node{Name: "a"}
-	check(t, admission.Tokens.Use(ctx, "x", secret(""), by, now))
-	check(t, admission.Store.AddNode(ctx, n))
+	must(t, admission.Tokens.Use(ctx, "x", secret(""), by, now))
+	must(t, admission.Store.AddNode(ctx, n))
 
 	for _, path := range []string{"/v1/acl", "/v1/txn"} {
 		c, failures := f.failingClient(t, path, http.StatusInternalServerError)
@@ -119,14 +119,14 @@ func testTokensOfInterruptedRemoval(t *testing.T, f *fixture) {
 			t.Fatalf("after a failure of %s, the node is removed and its token still works", path)
 		}
 	}
-	check(t, f.Store.RemoveNode(ctx, "a", "op"))
+	must(t, f.Store.RemoveNode(ctx, "a", "op"))
 	// A join that passed Use before the removal must fail too.
 	want(t, admission.Store.AddNode(ctx, n), registry.ErrRefused)
 }
 
 func testTokenRace(t *testing.T, f *fixture) {
 	now := time.Now()
-	check(t, f.Tokens.Create(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
+	must(t, f.Tokens.Create(t.Context(), registry.Token{ID: "x", Created: now, Expires: now.Add(time.Hour)}))
 	var (
 		all  sync.WaitGroup
 		mu   sync.Mutex

@@ -24,21 +24,21 @@ func TestConsulVotesForAServerThatJoinedInItsAbsence(t *testing.T) {
 	defer cancel()
 	lost := registrytest.Start(t, "127.10.1.171")
 	c := lost.Client()
-	check(t, c.Raft.EnsureAutopilot(ctx))
+	must(t, c.Raft.EnsureAutopilot(ctx))
 	replaced := registrytest.Join(t, "127.10.1.172", lost.Config.Address)
 	absent := registrytest.Join(t, "127.10.1.173", lost.Config.Address)
-	check(t, c.Raft.WaitVoter(ctx, replaced.Config.Name))
-	check(t, c.Raft.WaitVoter(ctx, absent.Config.Name))
+	must(t, c.Raft.WaitVoter(ctx, replaced.Config.Name))
+	must(t, c.Raft.WaitVoter(ctx, absent.Config.Name))
 
 	absent.Kill()
 	newcomer := registrytest.Join(t, "127.10.1.174", lost.Config.Address)
-	check(t, c.Raft.WaitVoter(ctx, newcomer.Config.Name))
-	check(t, replaced.Client().Raft.Leave(ctx, replaced.Config.Address, func() error { return nil }))
+	must(t, c.Raft.WaitVoter(ctx, newcomer.Config.Name))
+	must(t, replaced.Client().Raft.Leave(ctx, replaced.Config.Address, func() error { return nil }))
 	lost.Kill()
 
 	absent.StartAlone()
 	survivor := newcomer.Client()
-	check(t, wait.Retry(ctx, 100*time.Millisecond, func() error {
+	must(t, wait.Retry(ctx, 100*time.Millisecond, func() error {
 		_, err := survivor.Store.View(ctx)
 		return err
 	}))
@@ -52,35 +52,35 @@ func TestRevertedMajorityDoesNotElectALaterServer(t *testing.T) {
 	defer cancel()
 	first := registrytest.Start(t, "127.10.1.175")
 	raft := first.Client().Raft
-	check(t, raft.EnsureAutopilot(ctx))
+	must(t, raft.EnsureAutopilot(ctx))
 	second := registrytest.Join(t, "127.10.1.176", first.Config.Address)
-	check(t, raft.WaitVoter(ctx, second.Config.Name))
+	must(t, raft.WaitVoter(ctx, second.Config.Name))
 	reverted, snapshots := []*registrytest.Server{first, second}, []string{t.TempDir(), t.TempDir()}
 	writeKey(ctx, t, "test/common", reverted...)
 	for i, s := range reverted {
 		s.Signal(syscall.SIGSTOP)
-		check(t, os.CopyFS(snapshots[i], os.DirFS(s.Config.DataDir)))
+		must(t, os.CopyFS(snapshots[i], os.DirFS(s.Config.DataDir)))
 		s.Signal(syscall.SIGCONT)
 	}
 
 	later := registrytest.Join(t, "127.10.1.177", first.Config.Address)
-	check(t, raft.WaitVoter(ctx, later.Config.Name))
+	must(t, raft.WaitVoter(ctx, later.Config.Name))
 	for _, s := range slices.Repeat([]*registrytest.Server{second, later}, 3) { // each raises the term
-		check(t, wait.Retry(ctx, 100*time.Millisecond, func() error { return raft.Transfer(ctx, s.Config.Name) }))
+		must(t, wait.Retry(ctx, 100*time.Millisecond, func() error { return raft.Transfer(ctx, s.Config.Name) }))
 		writeKey(ctx, t, "test/later", first, second, later)
 	}
 	for _, s := range append(reverted, later) {
 		s.Kill()
 	}
 	for i, s := range reverted {
-		check(t, os.RemoveAll(s.Config.DataDir))
-		check(t, os.CopyFS(s.Config.DataDir, os.DirFS(snapshots[i])))
+		must(t, os.RemoveAll(s.Config.DataDir))
+		must(t, os.CopyFS(s.Config.DataDir, os.DirFS(snapshots[i])))
 		s.StartAlone()
 	}
 	writeKey(ctx, t, "test/after-revert", reverted...)
 
 	later.StartAlone()
-	check(t, raft.WaitVoter(ctx, later.Config.Name))
+	must(t, raft.WaitVoter(ctx, later.Config.Name))
 	writeKey(ctx, t, "test/reunited", reverted...)
 	if keys := localKeys(t, first); slices.Contains(keys, "test/later") {
 		t.Errorf("a reverted server has keys of both histories: %v", keys)
@@ -94,7 +94,7 @@ func TestConsulCountsNoRelayedVote(t *testing.T) {
 	const candidate, voter, relayed, absent = "127.10.1.178", "127.10.1.179", "127.10.1.166", "127.10.1.167"
 	empty := registrytest.Start(t, voter) // without data, a server votes for any other
 	empty.Kill()
-	check(t, os.RemoveAll(empty.Config.DataDir))
+	must(t, os.RemoveAll(empty.Config.DataDir))
 	empty.Config.Bootstrap, empty.Config.Join = false, []string{absent}
 	empty.WriteConfig()
 	empty.StartAlone()
@@ -118,7 +118,7 @@ func wantNoElection(t *testing.T, s *registrytest.Server, refusal string, addres
 	raw := rawClient(t, s)
 	self := func() (id, term any) {
 		self, err := raw.Agent().Self()
-		check(t, err)
+		must(t, err)
 		return self["Config"]["NodeID"], self["Stats"]["raft"].(map[string]any)["term"]
 	}
 	id, before := self()
@@ -128,7 +128,7 @@ func wantNoElection(t *testing.T, s *registrytest.Server, refusal string, addres
 		voters = append(voters, fmt.Sprintf(`{"id": %q, "address": "%s:8300"}`, id, address))
 		id = fmt.Sprintf("11111111-1111-1111-1111-%012d", i)
 	}
-	check(t, os.WriteFile(s.Config.DataDir+"/raft/peers.json", []byte("["+strings.Join(voters, ",")+"]"), 0o600))
+	must(t, os.WriteFile(s.Config.DataDir+"/raft/peers.json", []byte("["+strings.Join(voters, ",")+"]"), 0o600))
 	s.StartAlone()
 
 	waitFor(t, "the server has asked for votes", func() bool {
@@ -143,7 +143,7 @@ func wantNoElection(t *testing.T, s *registrytest.Server, refusal string, addres
 // relayRaft passes the connections to one server on to another.
 func relayRaft(t *testing.T, from, to string) {
 	listener, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", net.JoinHostPort(from, "8300"))
-	check(t, err)
+	must(t, err)
 	t.Cleanup(func() { listener.Close() })
 	relay := func(in net.Conn) {
 		defer in.Close()

@@ -64,10 +64,10 @@ func testWatch(t *testing.T, f *fixture) {
 	}
 	// Writes under other prefixes, or of the same value, are not changes.
 	_, err := f.Events.Append(ctx, cluster.Event{Message: "elsewhere"})
-	check(t, err)
+	must(t, err)
 	_, _, err = f.Store.SetOptions(ctx, cluster.Options{"sync_mode": ""})
-	check(t, err)
-	check(t, f.Store.AddNode(ctx, cluster.Node{Name: "n1"}))
+	must(t, err)
+	must(t, f.Store.AddNode(ctx, cluster.Node{Name: "n1"}))
 	if v := next(t, "the node", w.views); len(v.Nodes) != 1 || len(v.Info.Options) != 0 {
 		t.Errorf("a view without a change came before the node: %+v", v)
 	}
@@ -76,11 +76,11 @@ func testWatch(t *testing.T, f *fixture) {
 	if v := next(t, "the lock", w.views); !v.Leader.Held {
 		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
-	check(t, lease.Bind(ctx, bound))
+	must(t, lease.Bind(ctx, bound))
 	if v := next(t, "the lock, bound", w.views); !v.Leader.Held || v.Leader.Session != lease.ID() {
 		t.Errorf("unexpected leader key: %+v", v.Leader)
 	}
-	check(t, f.Checks.Post(ctx, cluster.CheckPort, false, "down"))
+	must(t, f.Checks.Post(ctx, cluster.CheckPort, false, "down"))
 	if v := next(t, "the free lock", w.views); v.Leader.Held || v.Leader.Node != "a" {
 		t.Errorf("leader after %s ended: %+v", lease.ID(), v.Leader)
 	}
@@ -94,24 +94,24 @@ func testWatch(t *testing.T, f *fixture) {
 func testIndexReset(t *testing.T, f *fixture) {
 	f.createCluster(t)
 	snapshot, _, err := f.raw.Snapshot().Save(nil)
-	check(t, err)
+	must(t, err)
 	defer snapshot.Close()
-	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}))
+	must(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n1"}))
 	for range 20 {
 		_, err := f.raw.KV().Put(&api.KVPair{Key: "elsewhere", Value: []byte(time.Now().String())}, nil)
-		check(t, err)
+		must(t, err)
 	}
 	w := watch(t, f.Client)
 	if v := next(t, "first view", w.views); len(v.Nodes) != 1 {
 		t.Fatalf("first view: %+v", v)
 	}
-	check(t, f.raw.Snapshot().Restore(nil, snapshot))
+	must(t, f.raw.Snapshot().Restore(nil, snapshot))
 	for {
 		if v := next(t, "the restored state", w.views); len(v.Nodes) == 0 {
 			break
 		}
 	}
-	check(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n2"}))
+	must(t, f.Store.AddNode(t.Context(), cluster.Node{Name: "n2"}))
 	for {
 		if v := next(t, "a node added later", w.views); v.Nodes["n2"].Name == "n2" {
 			return
@@ -158,10 +158,10 @@ func TestWatchThroughOutages(t *testing.T) {
 func TestFrozenAgent(t *testing.T) {
 	server := registrytest.Start(t, "127.10.1.4")
 	c, err := registry.Open(registry.Config{Address: server.Address, Token: server.Token, Timeout: time.Second})
-	check(t, err)
+	must(t, err)
 	defer c.Close()
 	_, err = c.Store.View(t.Context())
-	check(t, err)
+	must(t, err)
 	server.Signal(syscall.SIGSTOP)
 	_, err = c.Store.View(t.Context())
 	want(t, err, context.DeadlineExceeded)
@@ -189,7 +189,7 @@ func TestRunner(t *testing.T) {
 		t.Errorf("view: %+v", v)
 	}
 	servers, err := c.Raft.Servers(t.Context())
-	check(t, err)
+	must(t, err)
 	if len(servers) != 1 || servers[0].Node != registrytest.NodeName("127.10.1.5") {
 		t.Errorf("servers: %+v", servers)
 	}
