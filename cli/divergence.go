@@ -266,8 +266,9 @@ func printDivergence(w io.Writer, h heldExport) {
 	}
 	printDivergedFiles(w, node, h.Files)
 	if len(h.Replaced) > 0 {
-		fmt.Fprintf(w, "\nwarning: the files of %s have replaced these, without a conflict. The kept database may still refer to them.\n", node)
-		fmt.Fprintf(w, "To bring one back, run 'understudy files restore PATH' within %d days.\n", keepVersionsDays)
+		fmt.Fprintf(w, "\nwarning: the files of %s may have replaced these, without a conflict. The kept database may still refer to them.\n", node)
+		fmt.Fprintln(w, "The list can include changes that the cluster has kept, and a restore undoes all later writes to that file.")
+		fmt.Fprintf(w, "If you need one, find it with 'understudy files versions PATH', and restore it within %d days.\n", keepVersionsDays)
 		printFiles(w, h.Replaced)
 	}
 }

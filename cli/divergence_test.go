@@ -39,7 +39,7 @@ func TestShowListsReplacedFiles(t *testing.T) {
 	var text strings.Builder
 	printDivergence(&text, heldExport{Summary: s, Replaced: replaced})
 	_, list, _ := strings.Cut(text.String(), "have replaced these")
-	if len(replaced) != 1 || !strings.Contains(list, "/reused") {
+	if len(replaced) != 1 || !strings.Contains(list, "/reused") || !strings.Contains(list, "a restore undoes all later writes") {
 		t.Errorf("divergence show prints:\n%s", &text)
 	}
 }
