@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"errors"
 	"maps"
 	"os"
 	"path/filepath"
@@ -79,5 +80,43 @@ func TestAContentThatLosesTwiceGetsANewConflictCopy(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// A host dies with an unsent change, and its successor removes the file's directory. The mode of
+// that directory was all that protected the file.
+func TestAConflictCopyOutsideItsClosedDirectoryIsClosed(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	dirs := map[string]os.FileMode{"closed": 0o750, "open": 0o755}
+	for dir, mode := range dirs {
+		a.write(dir+"/sub/"+dir, "old")
+		must(t, errors.Join(os.Chmod(a.path(dir), mode), os.Chmod(a.path(dir+"/sub"), 0o755), os.Chmod(a.path(dir+"/sub/"+dir), 0o644)))
+	}
+	a.sendTo(b)
+	a.stop()
+	for dir := range dirs {
+		must(t, os.WriteFile(a.path(dir+"/sub/"+dir), []byte("unsent"), 0))
+	}
+	st.activate("b", 2)
+	inSync(t, 2, b)
+	must(t, errors.Join(os.RemoveAll(b.path("closed")), os.RemoveAll(b.path("open"))))
+	b.sendTo()
+
+	a.run()
+	eventually(t, "b has both copies", func() bool { return len(b.engine.Conflicts()) == 2 })
+	b.sendTo(a)
+	for i, want := range []os.FileMode{0o600, 0o644} {
+		name := strings.TrimPrefix(string(b.engine.Conflicts()[i].Path), "/data/")
+		for _, n := range nodes {
+			info, err := os.Stat(n.path(name))
+			must(t, err)
+			if info.Mode() != want {
+				t.Errorf("%s has the mode %v on %s, want %v", name, info.Mode(), n.name, want)
+			}
+		}
 	}
 }

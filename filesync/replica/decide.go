@@ -233,7 +233,21 @@ func (r *Replica) resolveConflict(mine *Entry, o offer) Step {
 	}
 	step := take(Conflict, old, o)
 	step.New.Name, step.New.Version = name, r.nextVersion(old)
+	if o.Kind == File && o.leavesClosedDir(dir) {
+		step.New.Mode &^= 0o077
+	}
 	return step
+}
+
+// leavesClosedDir reports whether a move up into dir takes a file out of a directory that not
+// everybody may enter. That directory may be all that protects the file.
+func (o offer) leavesClosedDir(dir string) bool {
+	for left := parent(o.Name); left != dir; left = parent(left) {
+		if o.peer.get(left).Mode&0o011 != 0o011 {
+			return true
+		}
+	}
+	return false
 }
 
 func take(action Action, mine *Entry, o offer) Step {
