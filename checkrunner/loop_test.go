@@ -1,7 +1,6 @@
 package checkrunner
 
 import (
-	"errors"
 	"maps"
 	"testing"
 	"testing/synctest"
@@ -36,25 +35,6 @@ func TestHealthyNode(t *testing.T) {
 		}
 		if n := len(b.agent.registered); n != 1 {
 			t.Errorf("registered %d times, want once", n)
-		}
-	})
-}
-
-// check-runner registers again when Consul's servers miss an update of a check that then stays the
-// same.
-func TestServersOutOfSync(t *testing.T) {
-	withCheckRunner(t, asIs, func(b *fixture) {
-		advance(10 * time.Second)
-		b.agent.mu.Lock()
-		b.agent.outOfSync = true
-		b.agent.mu.Unlock()
-		advance(syncCheckEvery + syncCheckSoon)
-		if inSync, _ := b.agent.ChecksInSync(t.Context()); !inSync {
-			t.Error("check-runner did not register again to sync the servers")
-		}
-		advance(time.Minute)
-		if n := len(b.agent.registered); n != 2 {
-			t.Errorf("registered %d times, want twice", n)
 		}
 	})
 }
@@ -181,32 +161,6 @@ func TestMultiplierChanges(t *testing.T) {
 	})
 }
 
-// After a Consul outage, the checks are registered again.
-func TestConsulAway(t *testing.T) {
-	withCheckRunner(t, func(b *fixture) { b.agent.down = errors.New("connection refused") }, func(b *fixture) {
-		set := func(err error) { b.agent.mu.Lock(); b.agent.down = err; b.agent.mu.Unlock() }
-		advance(5 * time.Second)
-		set(nil)
-		advance(2 * time.Second)
-		if len(b.agent.registered) != 1 || len(b.agent.since(cluster.CheckPort, 0)) == 0 {
-			t.Errorf("after the start without Consul: registered %v", b.agent.registered)
-		}
-		set(errors.New("connection refused"))
-		advance(20 * time.Second)
-		set(nil)
-		back := time.Since(b.agent.start)
-		advance(3 * time.Second)
-		if len(b.agent.registered) < 2 {
-			t.Error("the checks were not registered again")
-		}
-		for check := range cluster.Checks() {
-			if posts := b.agent.since(check, back); len(posts) == 0 || !posts[0].ok || posts[0].at > back+repostSoon {
-				t.Errorf("%s after Consul came back at %s: %v", check, back, posts)
-			}
-		}
-	})
-}
-
 // A changed output makes the agent write to Consul's servers. See finding.
 func TestPassingChecksKeepTheirOutput(t *testing.T) {
 	withCheckRunner(t, asIs, func(b *fixture) {
@@ -223,54 +177,6 @@ func TestPassingChecksKeepTheirOutput(t *testing.T) {
 			if first, last := posts[0], posts[len(posts)-1]; !last.ok || last.output != first.output {
 				t.Errorf("%s changed from %+v to %+v", check, first, last)
 			}
-		}
-	})
-}
-
-// A registration would give a stalled agent every check to sync.
-func TestStalledAgentGetsNoRegistration(t *testing.T) {
-	withCheckRunner(t, asIs, func(b *fixture) {
-		advance(10 * time.Second)
-		b.agent.stallFor(9 * time.Second)
-		advance(postTimeout + repostSoon)
-		if n := len(b.agent.registered); n != 1 {
-			t.Errorf("registered %d times, want once", n)
-		}
-		if len(b.agent.since(cluster.CheckPort, 19*time.Second)) == 0 {
-			t.Error("no post after the stall")
-		}
-	})
-}
-
-// An agent without a leader takes seconds for each post. A queue of posts would use up its
-// connections, and old failures in it would end a session after the outage.
-func TestStalledAgentGetsOnePostOfEachCheck(t *testing.T) {
-	withCheckRunner(t, asIs, func(b *fixture) {
-		advance(10 * time.Second)
-		if got, want := b.agent.stallFor(10*time.Minute), len(b.agent.registered[0]); got != want {
-			t.Errorf("the agent has %d posts in its queue, want %d", got, want)
-		}
-	})
-}
-
-// check-runner restarts while the agent's disk is full. The agent still has the checks.
-func TestStartWhileRegistrationFails(t *testing.T) {
-	withCheckRunner(t, func(b *fixture) { b.agent.diskFull = true }, func(b *fixture) {
-		for range 3 {
-			from := time.Since(b.agent.start)
-			advance(2 * time.Second)
-			for _, check := range cluster.SessionChecks() {
-				if posts := b.agent.since(check, from); len(posts) == 0 || !posts[0].ok {
-					t.Errorf("%s after %s: %v", check, from, posts)
-				}
-			}
-		}
-		b.agent.mu.Lock()
-		b.agent.diskFull = false
-		b.agent.mu.Unlock()
-		advance(2 * retryEvery)
-		if len(b.agent.registered) == 0 {
-			t.Error("the checks were not registered once the disk had room")
 		}
 	})
 }
@@ -301,124 +207,6 @@ func TestRegularFailoverDoesNotFlap(t *testing.T) {
 		}
 		if last := posts[len(posts)-1]; last.output != "streaming from node3, timeline 4" {
 			t.Errorf("at the end: %q", last.output)
-		}
-	})
-}
-
-// Leader units count only on the active node, and a unit that dies is noticed at once.
-func TestLeaderUnits(t *testing.T) {
-	withCheckRunner(t, func(b *fixture) { b.units.set("worker.service", cluster.No) }, func(b *fixture) {
-		advance(10 * time.Second)
-		for _, p := range b.agent.since(cluster.CheckServices, 0) {
-			if !p.ok {
-				t.Errorf("a standby's check fails for a leader unit: %s", p.output)
-			}
-		}
-		s, _ := followingTrio()
-		s.view.Leader.Node = "node2"
-		b.views <- s.view
-		advance(time.Second) // it may take a moment to start
-		b.units.set("worker.service", cluster.Yes)
-		advance(10*time.Second + 321*time.Millisecond)
-		for _, p := range b.agent.since(cluster.CheckServices, 0) {
-			if !p.ok {
-				t.Errorf("the new active fails while its leader unit starts: %s", p.output)
-			}
-		}
-		b.units.set("worker.service", cluster.No)
-		died := time.Since(b.agent.start)
-		b.units.changes <- "worker.service"
-		synctest.Wait()
-		posts := b.agent.since(cluster.CheckServices, died)
-		if len(posts) != 1 || posts[0].ok || posts[0].output != "not running: worker.service (seen)" {
-			t.Errorf("a dead leader unit: %v", posts)
-		}
-	})
-}
-
-// After a boot, the units wait for handler-runner, and then for their dependencies. The node can be
-// elected meanwhile, and would hand over if its check failed.
-func TestQueuedUnitsAfterABootDoNotFailTheCheck(t *testing.T) {
-	for name, deadFor := range map[string]time.Duration{"handler-runner is first": 0, "check-runner is first": 70 * time.Second} {
-		t.Run(name, func(t *testing.T) {
-			withCheckRunner(t, func(b *fixture) {
-				b.units.details = map[cluster.Tri]string{cluster.No: "dead", cluster.Unknown: "start is queued"}
-				b.units.set("worker.service", cluster.No)
-				b.units.set("web.service", cluster.Unknown)
-				if deadFor > 0 {
-					b.units.set("web.service", cluster.No)
-				}
-			}, func(b *fixture) {
-				advance(deadFor + time.Second)
-				if posts := b.agent.since(cluster.CheckServices, 0); posts[len(posts)-1].ok != (deadFor == 0) {
-					t.Errorf("before the start: %+v", posts)
-				}
-				b.units.set("web.service", cluster.Unknown)
-				advance(10 * time.Second)
-				s, _ := followingTrio()
-				s.view.Leader.Node = "node2"
-				b.views <- s.view
-				advance(time.Second)
-				b.units.set("worker.service", cluster.Unknown)
-				advance(20 * time.Second)
-				for _, p := range b.agent.since(cluster.CheckServices, deadFor+ttl) {
-					if !p.ok {
-						t.Errorf("while the units are queued: %+v", p)
-						break
-					}
-				}
-				advance(time.Minute)
-				if posts := b.agent.since(cluster.CheckServices, 0); posts[len(posts)-1].ok {
-					t.Error("the units may stay queued for ever")
-				}
-			})
-		})
-	}
-}
-
-// A failed check would hand over, and the same would happen on the next node.
-func TestASlowLeaderUnitDoesNotFailTheCheck(t *testing.T) {
-	withCheckRunner(t, func(b *fixture) { b.units.set("worker.service", cluster.Unknown); b.units.detail = "start" }, func(b *fixture) {
-		s, _ := followingTrio()
-		s.view.Leader.Node = "node2"
-		b.views <- s.view
-		advance(50 * time.Second)
-		b.units.set("worker.service", cluster.Yes)
-		advance(20 * time.Second)
-		last := time.Duration(0)
-		for _, p := range b.agent.since(cluster.CheckServices, 0) {
-			if !p.ok || p.at-last >= ttl {
-				t.Errorf("after a post at %s: %+v", last, p)
-			}
-			last = p.at
-		}
-	})
-}
-
-// With RestartSec=0 the unit runs whenever check-runner looks.
-func TestCrashLoopWithoutADelayFailsTheCheck(t *testing.T) {
-	withCheckRunner(t, func(b *fixture) { b.units.restarts = 7 }, func(b *fixture) {
-		crash := func(times int, every time.Duration) {
-			for range times {
-				advance(every)
-				b.units.crash("web.service")
-			}
-			synctest.Wait()
-		}
-		last := func() post { posts := b.agent.since(cluster.CheckServices, 0); return posts[len(posts)-1] }
-		crash(5, 10*time.Second)
-		for _, p := range b.agent.since(cluster.CheckServices, 0) {
-			if !p.ok {
-				t.Errorf("restarts far apart fail the check: %+v", p)
-			}
-		}
-		crash(6, 2*time.Second)
-		if p := last(); p.ok || p.output != "waiting for web.service (restarted recently)" {
-			t.Errorf("in a crash loop: %+v", p)
-		}
-		advance(ttl + time.Second)
-		if p := last(); !p.ok {
-			t.Errorf("after the crash loop: %+v", p)
 		}
 	})
 }
