@@ -3,6 +3,7 @@ package api_test
 import (
 	"bufio"
 	"context"
+	"errors"
 	"io"
 	"net"
 	"net/http"
@@ -20,14 +21,19 @@ import (
 // lateEOF is the body of a request whose reader is descheduled before it looks for more data.
 type lateEOF struct {
 	io.ReadCloser
-	reads int
+	reads  int
+	resume <-chan struct{}
+	result chan<- error // of the late read
 }
 
 func (b *lateEOF) Read(p []byte) (int, error) {
-	if b.reads++; b.reads > 1 {
-		time.Sleep(50 * time.Millisecond)
+	if b.reads++; b.reads != 2 {
+		return b.ReadCloser.Read(p)
 	}
-	return b.ReadCloser.Read(p)
+	<-b.resume
+	n, err := b.ReadCloser.Read(p)
+	b.result <- err
+	return n, err
 }
 
 // file-sync may begin to answer before the proxy has seen the end of the request.
@@ -37,20 +43,29 @@ func TestForwardKeepsAnEarlyAnswerWhole(t *testing.T) {
 	must(t, err)
 	defer l.Close()
 	half := strings.Repeat("x", 1<<16)
+	answered, lateRead := make(chan struct{}), make(chan error, 1)
 	go http.Serve(l, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, half)
-		time.Sleep(200 * time.Millisecond)
-		_, _ = io.WriteString(w, half)
+		select {
+		case err := <-lateRead:
+			if !errors.Is(err, io.EOF) {
+				t.Errorf("the proxy cannot read the end of the request: %v", err)
+			}
+			_, _ = io.WriteString(w, half)
+		case <-r.Context().Done():
+		}
 	}))
 	forward := api.NewSocketClient(socket).Forward("file-sync")
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r = r.Clone(r.Context())
-		r.Body = &lateEOF{ReadCloser: r.Body}
+		r.Body = &lateEOF{ReadCloser: r.Body, resume: answered, result: lateRead}
 		forward.ServeHTTP(w, r)
 	}))
 	defer proxy.Close()
 
-	answer, err := http.Post(proxy.URL, "application/json", strings.NewReader("{}"))
+	client := http.Client{Timeout: 10 * time.Second}
+	answer, err := client.Post(proxy.URL, "application/json", strings.NewReader("{}"))
+	close(answered)
 	must(t, err)
 	defer answer.Body.Close()
 	if n, err := io.Copy(io.Discard, answer.Body); err != nil || int(n) != 2*len(half) {
