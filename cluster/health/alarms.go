@@ -2,7 +2,6 @@ package health
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -181,6 +180,22 @@ func (j *judge) cluster() {
 	}
 }
 
+// noFailover reports that the option no_failover leaves no successor. If it covers the elected node
+// too, a restart of its PostgreSQL ends the service.
+func (j *judge) noFailover() {
+	const remedy = "Run 'understudy cluster nodes update NAME --options no_failover=false' for a manager that may become active."
+	managers := j.View.Managers()
+	allowed := slices.DeleteFunc(slices.Clone(managers), func(name string) bool { return j.View.Options(name).Bool("no_failover") })
+	switch {
+	case len(allowed) == len(managers):
+	case len(allowed) == 0:
+		j.add(Paused, "", Critical, remedy, "every manager has no_failover set, so no node is active after the next restart of PostgreSQL").
+			addCauses("no_failover")
+	case slices.Equal(allowed, []string{j.active}):
+		j.add(Paused, "", Warning, remedy, "every standby has no_failover set, so none can take over from %s", j.active).addCauses("no_failover")
+	}
+}
+
 func (j *judge) protection() {
 	settings := j.Node(j.active).Report.Settings
 	switch mode, none := j.View.SyncMode(), j.receivers(j.Node(j.active)) == 0; {
@@ -318,33 +333,6 @@ func (j *judge) database(n Node) {
 // readOnly returns a node's value of cluster.ReadOnlySetting, or "" if that is unknown.
 func readOnly(n Node) string { return n.Report.Settings.Compared[cluster.ReadOnlySetting] }
 
-func (j *judge) application(n Node) {
-	severity, remedy := j.severityOn(n), "See 'understudy cluster nodes get "+n.Name+"', and the unit's journal."
-	checks := n.Report.Checks.Outside(j.View.Maintenance())
-	first, checkFails := checks.First(cluster.AppFailing)
-	if checkFails {
-		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, first.Failure()).addCauses("check " + first.Name)
-	}
-	// If all units run, "services" only repeats a failing check. That is no cause of its own.
-	output, fails := n.Failure(cluster.CheckServices)
-	if fails && !slices.ContainsFunc(checks, func(c cluster.AppCheck) bool {
-		return c.Status == cluster.AppFailing && strings.HasPrefix(output, cluster.AppCheck{Name: c.Name}.Failure())
-	}) {
-		j.add(Application, n.Name, severity, remedy, "on %s, %s", n.Name, output).addCauses("units")
-	}
-	for _, c := range checks {
-		if c.Status == cluster.AppFailing {
-			j.add(Application, n.Name, Warning, remedy, "on %s, %s", n.Name, c.Failure()).addCauses("check " + c.Name)
-		}
-	}
-	for _, u := range limitList(n.Report.Services) {
-		if u.Leader && u.Running == cluster.Yes && n.Report.State == cluster.Standby {
-			j.add(Application, n.Name, Warning, "Stop or kill the unit there. 'journalctl -u understudy-handler-runner' says why it still runs.",
-				"the leader unit %s still runs on the standby %s", u.Name, n.Name).addCauses("running " + u.Name)
-		}
-	}
-}
-
 // config compares the paths under config: with those of the active node, if that answers.
 func (j *judge) config(n Node) {
 	own, active := slices.Clone(n.Report.Config), j.Node(j.active)
@@ -360,84 +348,6 @@ func (j *judge) config(n Node) {
 		if c.Reason != "" {
 			j.add(Config, n.Name, Warning, "See 'understudy config status'.", "on %s, %s: %s", n.Name, c.Path, c.Reason).addCauses(c.Path)
 		}
-	}
-}
-
-// units compares the units of a manager, and their checks, with those of the active node.
-func (j *judge) units(n Node) {
-	active := j.Node(j.active)
-	if n.Kind != cluster.Manager || !active.Online {
-		return
-	}
-	if here, there := listUnits(n), listUnits(active); here != there {
-		j.add(Config, n.Name, Warning, "Make services: the same in understudy.yaml of all managers. "+
-			"Then restart understudy-handler-runner and understudy-check-runner.",
-			"%s lists other units than %s, so a failover would change what runs: %s instead of %s", n.Name, j.active, here, there).addCauses("units")
-	}
-	if here, there := listChecks(n), listChecks(active); !slices.Equal(here, there) {
-		j.add(Config, n.Name, Warning, "List the same checks under services: in understudy.yaml of all managers. "+
-			"Then run 'understudy install-permissions', and restart understudy-check-runner.",
-			"%s has other checks than %s, so a hand-over may choose a broken node: %q instead of %q", n.Name, j.active, here, there).addCauses("checks")
-	}
-}
-
-// listChecks describes the application checks of a node, sorted. It leaves out what they probe,
-// because a URL or a command may depend on the host.
-func listChecks(n Node) (checks []string) {
-	for _, c := range n.Report.Checks {
-		text := c.Name + " of " + c.Unit
-		if c.Alarm {
-			text += " (alarm only)"
-		}
-		checks = append(checks, text)
-	}
-	slices.Sort(checks)
-	return checks
-}
-
-// listUnits describes the units of a node, whatever their order in understudy.yaml.
-func listUnits(n Node) string {
-	var always, leader []string
-	for _, u := range n.Report.Services {
-		if u.Leader {
-			leader = append(leader, u.Name)
-		} else {
-			always = append(always, u.Name)
-		}
-	}
-	slices.Sort(always)
-	slices.Sort(leader)
-	return fmt.Sprintf("always %v and leader %v", always, leader)
-}
-
-func (j *judge) files(n Node) {
-	const remedy = "See 'understudy files status'."
-	files, lag := n.Report.Files, j.FilesLag(n)
-	output, fails := n.Failure(cluster.CheckFiles)
-	switch {
-	case !n.Kind.RunsApplication():
-	case files.At.IsZero():
-		j.add(Files, n.Name, Warning, "See 'systemctl status understudy-file-sync' there.", "file-sync does not run on %s", n.Name)
-	case files.OldCopy != "" && n.Name == j.active: // the application builds on the old files
-		j.add(Files, n.Name, Critical, remedy, "on %s, %s", n.Name, files.OldCopy)
-	case files.Broken && n.Name == j.active: // the application may lack its files, and no new one is copied
-		j.add(Files, n.Name, Critical, remedy, "%s cannot sync its files: %s", n.Name, files.Problem)
-	case files.Problem != "":
-		j.add(Files, n.Name, Warning, remedy, "%s cannot sync its files: %s", n.Name, files.Problem)
-	case files.OldCopy != "":
-		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.OldCopy)
-	case lag.Changes > 0 && lag.Age() > maxFilesAge:
-		j.add(Files, n.Name, Warning, remedy, "%s lacks %s", n.Name, lag)
-	case files.Complete == cluster.Unknown && j.active != "":
-		j.add(Files, n.Name, Warning, remedy, "%s has not compared its files with those of the active node", n.Name)
-	case files.Unlinked != "":
-		j.add(Files, n.Name, Warning, remedy, "on %s, %s", n.Name, files.Unlinked)
-	case strings.HasPrefix(output, cluster.LagHint): // the check fails long before maxFilesAge
-	case fails && j.active != "": // the check also sees what file-sync cannot, such as an unmount above a folder
-		j.add(Files, n.Name, Warning, remedy, "the check files fails on %s: %s", n.Name, output)
-	}
-	if n.Kind == cluster.Manager && len(files.Warnings) > 0 {
-		j.add(FilesHeld, "", Warning, remedy, "%s", strings.Join(files.Warnings, "; ")).addCauses(withoutDetails(files.Warnings...)...)
 	}
 }
 

@@ -44,7 +44,7 @@ func TestEveryCheckRaisesAnAlarm(t *testing.T) {
 		s.Nodes[1].Failing[string(check)] = "it fails"
 		switch raised, reason := len(Alarms(s)) > 0, exempt[check]; {
 		case !raised && reason == "":
-			t.Errorf("nobody is alerted when the check %s fails; raise an alarm in hosts.go or alarms.go, or exempt it here", check)
+			t.Errorf("nobody is alerted when the check %s fails; see \"Add an alarm\" in CONTRIBUTING.md, or exempt it here", check)
 		case raised && reason != "":
 			t.Errorf("the check %s raises an alarm; remove its exemption", check)
 		}

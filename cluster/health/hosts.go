@@ -1,7 +1,6 @@
 package health
 
 import (
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -218,40 +217,5 @@ func (j *judge) servers() {
 	if strays := limitList(j.Node(j.active).Report.Vitals.StrayServers); len(strays) > 0 {
 		j.add(Daemon, "", Warning, cluster.StrayRemedy(strays[0]),
 			"Consul still counts the vote of a removed node at %s, so the next failover may fail", strings.Join(strays, ", ")).addCauses(strays...)
-	}
-}
-
-// noFailover reports that the option no_failover leaves no successor. If it covers the elected node
-// too, a restart of its PostgreSQL ends the service.
-func (j *judge) noFailover() {
-	const remedy = "Run 'understudy cluster nodes update NAME --options no_failover=false' for a manager that may become active."
-	managers := j.View.Managers()
-	allowed := slices.DeleteFunc(slices.Clone(managers), func(name string) bool { return j.View.Options(name).Bool("no_failover") })
-	switch {
-	case len(allowed) == len(managers):
-	case len(allowed) == 0:
-		j.add(Paused, "", Critical, remedy, "every manager has no_failover set, so no node is active after the next restart of PostgreSQL").
-			addCauses("no_failover")
-	case slices.Equal(allowed, []string{j.active}):
-		j.add(Paused, "", Warning, remedy, "every standby has no_failover set, so none can take over from %s", j.active).addCauses("no_failover")
-	}
-}
-
-// leaderUnits reports the leader units that a standby could not start. A program that is missing on
-// the active node too is only hidden from check-runner.
-func (j *judge) leaderUnits(n Node) {
-	there := j.Node(j.active).Report.Programs
-	if n.Kind != cluster.Manager || n.Name == j.active {
-		return
-	}
-	for _, unit := range j.View.Maintenance().Outside(limitList(slices.Sorted(maps.Keys(n.Report.Programs)))) {
-		switch program := n.Report.Programs[unit]; {
-		case program == cluster.ProgramMasked:
-			j.add(Config, n.Name, Warning, "Run 'systemctl unmask' there for that unit. understudy keeps it stopped on a standby.",
-				"the leader unit %s is masked on %s, so it would not start after a failover", unit, n.Name).addCauses(unit)
-		case program == cluster.ProgramNoUnit, program == cluster.ProgramMissing && there[unit] != "" && there[unit] != program:
-			j.add(Config, n.Name, Warning, "Install it there as on "+j.active+", and run 'systemctl daemon-reload'.",
-				"%s lacks the leader unit %s or its program, so it would not start after a failover", n.Name, unit).addCauses(unit)
-		}
 	}
 }
