@@ -303,8 +303,7 @@ func (a *applier) leaveOut(c Change, reason string) {
 	a.report.Conflicts = append(a.report.Conflicts, Conflict{c, reason})
 	// A schedule is enough to make the IDs of jobs collide. If that were a risk, the operator would
 	// have to turn off the checks of the application's rows.
-	isJob := [2]string{c.Schema, c.Table} == JobTable
-	if !isJob && (c.Op == Insert || byKey(c.Key) != byKey(keyAfter(c.Key, c.New))) {
+	if !c.isNewJob() && (c.Op == Insert || byKey(c.Key) != byKey(keyAfter(c.Key, c.New))) {
 		a.report.Risks = add(a.report.Risks, keyLeftOut)
 	}
 	for _, row := range c.rows() {

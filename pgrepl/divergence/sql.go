@@ -133,12 +133,29 @@ func (c Change) where() string {
 	return fmt.Sprintf("ctid = (select ctid from %s where %s limit 1)", c.only(), byImage(c.Old))
 }
 
+// isNewJob reports whether the change adds a job to the queue.
+func (c Change) isNewJob() bool { return c.Op == Insert && [2]string{c.Schema, c.Table} == JobTable }
+
+// enqueueSQL adds a job as the application does, because the owner of its tables cannot write to
+// JobTable. A job that is refused must not roll back the rows of its transaction.
+func enqueueSQL(c Change) string {
+	values := map[string]*string{}
+	for _, col := range c.New {
+		values[col.Name] = col.Value
+	}
+	return "do " + literal(new(fmt.Sprintf(`declare job text := %s; given text := %s;
+  begin perform %s.enqueue(job, given::jsonb); exception when others then set local client_min_messages = warning;
+  raise warning 'the job %% with %% is not enqueued: %%', job, given, sqlerrm; end`, literal(values["queue"]), literal(values["args"]), JobsSchema)))
+}
+
 // SQL returns the change as a statement to review and run by hand. It does not check for conflicts.
 // A truncate, or a change that identifies no row or sets no column, becomes a comment.
 func (c Change) SQL() string {
 	switch {
 	case !c.Identified():
 		return fmt.Sprintf("-- %s of an unknown row of %s: the table had no replica identity", c.Op, c.table())
+	case c.isNewJob():
+		return enqueueSQL(c) + ";"
 	case c.Op == Insert:
 		return insertSQL(c) + ";"
 	case c.Op == Update && len(c.assigned()) == 0:
@@ -211,6 +228,9 @@ func WriteSQL(w io.Writer, s Summary, changes io.Reader) error {
 	}
 	end()
 	for _, seq := range s.Sequences {
+		if seq.Schema == JobsSchema {
+			continue // the owner cannot set it, and enqueue gives the jobs new IDs
+		}
 		if err := writeConnect(out, seq.Database); err != nil {
 			return err
 		}
