@@ -43,6 +43,7 @@ type fakePG struct {
 	slowRelease time.Duration // how long it takes to advance them
 	slowClone   time.Duration // how much longer than a second a clone takes
 	slowExport  time.Duration // how long an export copies the data directory
+	slotsFull   bool          // max_replication_slots allows no new slot
 	cloning     bool          // pg_basebackup streams WAL from the primary
 	cloneHangs  bool          // the next clone receives nothing until its source restarts
 
@@ -391,6 +392,9 @@ func (p *fakePG) EnsureSlots(ctx context.Context, t cluster.FencingToken, nodes 
 	}
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
+	if p.slotsFull && len(without(nodes, p.slots...)) > 0 {
+		return errors.New("all replication slots are in use")
+	}
 	p.slots, p.slotToken = slices.Clone(nodes), t
 	for name, st := range p.out {
 		if !p.sendsTo(st.to) {

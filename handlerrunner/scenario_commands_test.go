@@ -353,6 +353,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"revert-host":   func(_ *world, h *host, _ []string) error { return h.revert(h.snapshot) },
 	"revert-memory": func(_ *world, h *host, _ []string) error { h.revertMemory(h.snapshot); return nil },
 	"drop-slot":     func(_ *world, h *host, args []string) error { h.pg.slots = without(h.pg.slots, args[0]); return nil },
+	"fill-slots":    func(_ *world, h *host, args []string) error { h.pg.slotsFull = args[0] == "on"; return nil },
 	"override-quorum": func(_ *world, h *host, args []string) error { // as by a later line in postgresql.conf
 		if h.pg.overridden = args[0] == "on"; h.pg.overridden {
 			h.pg.setting, h.pg.walsenders = cluster.Quorum{}, cluster.Quorum{}

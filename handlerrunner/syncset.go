@@ -66,14 +66,13 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	defer cancel()
 	s.lease.bind(ctx)
 	db, others := s.db.cached(), s.otherManagers(o.View)
-	if changed := !slices.Equal(others, s.slots); changed || len(db.Standbys) < len(others) && time.Since(s.slotsAt) > slotsEvery {
-		err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others)
-		if err != nil && changed {
-			return err
-		} else if err != nil { // the missing standby must still leave the sync set
-			s.Log.Warn("replication slots not checked", "error", err)
+	if !slices.Equal(others, s.slots) || len(db.Standbys) < len(others) && time.Since(s.slotsAt) > slotsEvery {
+		if err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
+			s.Log.Warn("replication slots not checked", "error", err) // a missing standby must still leave the sync set
+		} else {
+			s.slots = others
 		}
-		s.slots, s.slotsAt = others, time.Now()
+		s.slotsAt = time.Now()
 	}
 	if q := s.applied; q != nil && q.since.Load() > 0 { // until then the checkpoint needs the task
 		s.releaseChanges(db, others)
