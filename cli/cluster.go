@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -60,9 +61,10 @@ func startCommand() *urfave.Command {
 			if err != nil {
 				return err
 			}
-			if p, _ := (&restore.Host{Host: h}).Unfinished(); p != nil && !h.Record.Member {
-				return fmt.Errorf("a restore on this host is not finished; "+
-					"continue it with '%s', or give it up with 'understudy restore --cancel'", p.Command())
+			restoring := &restore.Host{Host: h}
+			if p, _ := restoring.Unfinished(); p != nil && !h.Record.Member {
+				return cmp.Or(restoring.CheckSameCluster(*p), fmt.Errorf("a restore on this host is not finished; "+
+					"continue it with '%s', or give it up with 'understudy restore --cancel'", p.Command()))
 			}
 			if r.DiscardUnlogged = c.Bool("discard-unlogged"); r.DiscardUnlogged {
 				r.Options = cluster.Options{"allow_unlogged": "true"}.With(r.Options)

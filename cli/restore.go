@@ -119,10 +119,12 @@ func restoreTo(c *urfave.Context, h *restore.Host, _ []string) error {
 		return fmt.Errorf("the restore of a snapshot is unfinished on this host; continue it with '%s'", p.Command())
 	// A time such as "2h" means another moment now. So the same --at continues a restore only if
 	// that restore has already stopped the application.
-	case p == nil || p.At.IsZero() || c.IsSet("at") && (c.String("at") != p.What || !p.HasStopped()):
+	case p == nil || p.At.IsZero() || c.IsSet("at") && (c.String("at") != p.What || !p.HasStopped() || h.CheckSameCluster(*p) != nil):
 		if p, err = planRestore(c, h); err != nil {
 			return err
 		}
+	case h.CheckSameCluster(*p) != nil:
+		return h.CheckSameCluster(*p)
 	case !c.Bool("yes"):
 		return usagef("the restore of %s is unfinished; add --yes to continue it, or give it up with --cancel", formatTime(p.At))
 	default:

@@ -1,12 +1,19 @@
 package cli
 
 import (
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/understudy-ha/understudy/backup/restore"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
+	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 func TestPlanSaysThatTheArchiveLacksCommits(t *testing.T) {
@@ -77,5 +84,36 @@ func TestPlanWarnsOfDamagedPages(t *testing.T) {
 	var out strings.Builder
 	if printPlan(&out, p, true); !strings.Contains(out.String(), "DAMAGED pages") {
 		t.Errorf("the plan does not warn:\n%s", &out)
+	}
+}
+
+// Another node has canceled a restore that had stopped the application, and this host was torn down
+// much later. To finish that restore would undo all that was written since.
+func TestRestoreOfAFormerClusterDoesNotContinue(t *testing.T) {
+	root := pgtest.Dir(t)
+	layout := config.Paths(root)
+	conf := "postgres: {bin_dir: /usr/bin, data_dir: /db, config_file: /db.conf, unit: db.service, user: " + pgtest.User(t) + "}"
+	p := restore.Progress{What: "latest", At: time.Now(), Cluster: "former", Done: []string{"stop the application"}}
+	file := filepath.Join(layout.Restore(), "progress.json")
+	if err := errors.Join(os.MkdirAll(layout.Restore(), 0o700), statefile.Write(file, p),
+		os.MkdirAll(filepath.Dir(layout.Config), 0o700), os.WriteFile(layout.Config, []byte(conf), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	run := func(line string) error {
+		app := App()
+		app.Writer, app.ErrWriter = io.Discard, io.Discard
+		return app.RunContext(t.Context(), append([]string{"understudy", "--root", root}, strings.Fields(line)...))
+	}
+	for _, c := range []struct{ line, want string }{
+		{"cluster start", "has left the cluster"},
+		{"restore --yes", "has left the cluster"},
+		{"restore --at latest --yes", "has no section backup"}, // it begins again
+	} {
+		if err := run(c.line); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: got %v, want %q", c.line, err, c.want)
+		}
+	}
+	if err := run("restore --cancel"); err != nil {
+		t.Errorf("the restore cannot be canceled: %v", err)
 	}
 }

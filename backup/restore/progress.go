@@ -29,6 +29,9 @@ type Progress struct {
 	Timeline wal.Timeline `json:"timeline"` // on which the restored database continues
 	Done     []string     `json:"done"`     // steps
 
+	// Cluster is the ID of the cluster in which a restore to a time began. See CheckSameCluster.
+	Cluster string `json:"cluster,omitempty"`
+
 	UndoAt time.Time `json:"undo_at,omitzero"` // see Kept
 
 	Ignored    []backups.Ignored  `json:"ignored,omitempty"`    // of the source
@@ -75,6 +78,18 @@ func (h *Host) Unfinished() (*Progress, error) {
 		return nil, nil
 	}
 	return &p, err
+}
+
+// CheckSameCluster fails if this host has left the cluster in which a restore began. Only that
+// cluster knew whether another node has canceled or replaced the restore, perhaps months ago.
+func (h *Host) CheckSameCluster(p Progress) error {
+	if p.Cluster == "" || p.Cluster == h.Record.Info.ID {
+		return nil
+	}
+	return fmt.Errorf("this host has left the cluster in which it began a restore on %s, so that restore cannot continue. "+
+		"If the application has run since, keep the present data with 'understudy restore --cancel'. "+
+		"Otherwise the files may not match the database, so begin again with 'understudy restore --at %s'",
+		p.Began.Local().Format(time.DateTime), p.At.Local().Format(time.RFC3339Nano))
 }
 
 // Kept says where a restore has put the former state.

@@ -114,7 +114,7 @@ func (h *Host) IsStopped(ctx context.Context) bool {
 		return err != nil || view.Restore() != nil
 	}
 	p, _ := h.Unfinished()
-	return p != nil && (p.HasStopped() || p.IsTearingDown() || p.Inherited)
+	return p != nil && h.CheckSameCluster(*p) == nil && (p.HasStopped() || p.IsTearingDown() || p.Inherited)
 }
 
 func exists(path string) bool {
@@ -331,6 +331,7 @@ func (h *Host) ToTime(ctx context.Context, p Progress, skipStandbys bool) (Kept,
 	if h.Registry == nil {
 		return j.run(ctx, append(j.prepare(), j.onHost()...))
 	}
+	j.Cluster = h.Record.Info.ID
 	if err := j.checkCluster(ctx); err != nil {
 		return Kept{}, err
 	}
