@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -24,7 +25,7 @@ func TestOwnerRunsTheScriptOfAnExportWithJobs(t *testing.T) {
 
 	const parameters = `{"to": "é $$ ' \" \\"}`
 	var changes, script bytes.Buffer
-	for i, job := range [][2]string{{"mail", parameters}, {"import", "{}"}} { // app may not enqueue import
+	for i, job := range [][2]string{{"mail", `{"to": "unwanted"}`}, {"mail", parameters}, {"import", "{}"}} { // app may not enqueue import
 		c := divergence.Change{N: 2*i + 1, XID: uint32(i), Database: "postgres", Op: divergence.Insert,
 			Schema: "public", Table: "orders", New: []divergence.Column{{Name: "id", Value: new("1")}}}
 		must(t, json.NewEncoder(&changes).Encode(c))
@@ -36,11 +37,12 @@ func TestOwnerRunsTheScriptOfAnExportWithJobs(t *testing.T) {
 	must(t, divergence.WriteSQL(&script, divergence.Summary{Sequences: []divergence.Sequence{ids}}, &changes))
 
 	psql := exec.CommandContext(t.Context(), filepath.Join(pgtest.BinDir, "psql"), "-Xq", "--set=ON_ERROR_STOP=1", n.db.DSN()+" user=app")
-	psql.Stdin = &script
+	// An operator deletes a job's line. A remainder with one quote would turn later values into commands.
+	psql.Stdin = bytes.NewReader(regexp.MustCompile(`.*unwanted.*`).ReplaceAll(script.Bytes(), nil))
 	out, err := psql.CombinedOutput()
 	if err != nil || strings.Count(string(out), "WARNING") != 1 || !strings.Contains(string(out), "the job import with {} is not enqueued") {
 		t.Fatalf("psql: %v: %s; want only a warning about the job import", err, out)
 	}
-	execute(t, n.db, `do $do$ begin assert (select count(*) = 2 from orders), 'rows';
+	execute(t, n.db, `do $do$ begin assert (select count(*) = 3 from orders), 'rows';
 		assert (select array_agg(name || parameters::text) = array[$j$mail`+parameters+`$j$] from understudy_jobs.jobs), 'jobs'; end $do$`)
 }

@@ -137,15 +137,17 @@ func (c Change) where() string {
 func (c Change) isNewJob() bool { return c.Op == Insert && [2]string{c.Schema, c.Table} == JobTable }
 
 // enqueueSQL adds a job as the application does, because the owner of its tables cannot write to
-// JobTable. A job that is refused must not roll back the rows of its transaction.
+// JobTable. A job that is refused must not roll back the rows of its transaction. The statement has
+// one line: if an operator deleted only a part of it, the open quote would turn values into commands.
 func enqueueSQL(c Change) string {
 	values := map[string]*string{}
 	for _, col := range c.New {
 		values[col.Name] = col.Value
 	}
-	return "do " + literal(new(fmt.Sprintf(`declare job text := %s; given text := %s;
-  begin perform %s.enqueue(job, given::jsonb); exception when others then set local client_min_messages = warning;
-  raise warning 'the job %% with %% is not enqueued: %%', job, given, sqlerrm; end`, literal(values["queue"]), literal(values["args"]), JobsSchema)))
+	return "do " + literal(new(fmt.Sprintf(`declare job text := %s; given text := %s; begin perform %s.enqueue(job, given::jsonb); `+
+		`exception when others then set local client_min_messages = warning; `+
+		`raise warning 'the job %% with %% is not enqueued: %%', job, given, sqlerrm; end`,
+		literal(values["queue"]), literal(values["args"]), JobsSchema)))
 }
 
 // SQL returns the change as a statement to review and run by hand. It does not check for conflicts.
