@@ -222,7 +222,7 @@ func (j *job) fetch(file *os.File) error {
 		group.Go(func() error {
 			data, err := j.fetchBlock(ctx, block, previous)
 			if err == nil {
-				_, err = file.WriteAt(data, block.Offset)
+				_, err = tree.ReserveWriter{File: file}.WriteAt(data, block.Offset)
 			}
 			return err
 		})

@@ -208,3 +208,34 @@ func TestDirectoriesLeaveTheReserveFree(t *testing.T) {
 	must(t, os.Remove(b.path("database.ignored")))
 	a.sendTo(b)
 }
+
+// Another folder, or a version, can take the room after a fetch has checked it.
+func TestAFetchUnderWayLeavesTheReserveFree(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	const size = 128 << 10 // one block, because parallel ones can pass the check together
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	mount(t, b.path("."), 0, "size=8m")
+	st.activate("a", 1)
+	a.run()
+	b.run()
+	a.sendTo(b)
+	serving := a.engine.network.all()["b"].link.Load().serving
+	for range serveParallel {
+		serving <- struct{}{}
+	}
+	a.write("x", strings.Repeat("x", size))
+	eventually(t, "b fetches", func() bool { return len(b.contents()) > 0 })
+	var fs syscall.Statfs_t
+	must(t, syscall.Statfs(b.path("."), &fs))
+	must(t, os.WriteFile(b.path("other.ignored"), make([]byte, int64(fs.Bavail)*fs.Bsize-size), 0o644))
+	for range serveParallel {
+		<-serving
+	}
+	eventually(t, "the fetch ends", func() bool { return b.report().NoRoom || b.read("x") != "-" })
+	if b.read("x") != "-" {
+		t.Error("b has filled its disk")
+	}
+}

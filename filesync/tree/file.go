@@ -255,18 +255,20 @@ func setMeta(f *os.File, m Meta, foreignACL bool) error {
 	return nil
 }
 
-// CopyTo is Copy from a name.
+// CopyTo is Copy from a name, but may use the reserve: a restore must not stop halfway.
 func (d *Dir) CopyTo(to *os.File, name string) error {
 	from, err := d.Read(name)
 	if err != nil {
 		return err
 	}
 	defer from.Close()
-	return Copy(to, from)
+	return copyThrough(to, to, from)
 }
 
-// Copy writes the data of a file into an empty one. Holes stay holes.
-func Copy(to, from *os.File) error {
+// Copy writes the data of a file into an empty one. Holes stay holes, and the reserve stays free.
+func Copy(to, from *os.File) error { return copyThrough(ReserveWriter{to}, to, from) }
+
+func copyThrough(w io.WriterAt, to, from *os.File) error {
 	size, err := from.Seek(0, io.SeekEnd)
 	if err != nil {
 		return err
@@ -281,7 +283,7 @@ func Copy(to, from *os.File) error {
 		if end, err = from.Seek(start, unix.SEEK_HOLE); err != nil {
 			return err
 		}
-		if _, err := io.Copy(io.NewOffsetWriter(to, start), io.NewSectionReader(from, start, end-start)); err != nil {
+		if _, err := io.Copy(io.NewOffsetWriter(w, start), io.NewSectionReader(from, start, end-start)); err != nil {
 			return err
 		}
 	}

@@ -258,15 +258,32 @@ func (d *Dir) CheckRoom(bytes int64) error { return d.CheckRoomFor(0, bytes) }
 // CheckRoomFor is CheckRoom for many new names, which take so many inodes.
 func (d *Dir) CheckRoomFor(inodes, bytes int64) error {
 	return d.checkDisk(func(s *unix.Statfs_t) error {
-		free, total := int64(s.Bavail)*s.Bsize, int64(s.Blocks)*s.Bsize
 		switch {
-		case bytes > 0 && total > 0 && free-bytes < min(total/100, maxReserve):
+		case takesReserve(s, bytes):
 			return unix.ENOSPC
 		case s.Files > 0 && s.Ffree < uint64(inodes)+min(s.Files/100, maxInodeReserve): // btrfs has no limit
 			return fmt.Errorf("too few inodes are free: %w", unix.ENOSPC)
 		}
 		return nil
 	})
+}
+
+func takesReserve(s *unix.Statfs_t, bytes int64) bool {
+	free, total := int64(s.Bavail)*s.Bsize, int64(s.Blocks)*s.Bsize
+	return bytes > 0 && total > 0 && free-bytes < min(total/100, maxReserve)
+}
+
+// ReserveWriter writes to a file, but fails before it takes from the reserve of the disk. CheckRoom
+// alone is not enough, because other files grow while a large one is written.
+type ReserveWriter struct{ File *os.File }
+
+// WriteAt implements io.WriterAt.
+func (w ReserveWriter) WriteAt(data []byte, offset int64) (int, error) {
+	var s unix.Statfs_t
+	if unix.Fstatfs(int(w.File.Fd()), &s) == nil && takesReserve(&s, int64(len(data))) {
+		return 0, &os.PathError{Op: "write", Path: w.File.Name(), Err: unix.ENOSPC}
+	}
+	return w.File.WriteAt(data, offset)
 }
 
 func (d *Dir) checkDisk(check func(*unix.Statfs_t) error) error {

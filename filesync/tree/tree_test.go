@@ -122,3 +122,28 @@ func TestSyncCopesWithALease(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// Several copies can pass CheckRoom at the same time, although they do not fit together.
+func TestACopyLeavesTheReserveFree(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	const size = 4 << 20
+	source, disk := t.TempDir()+"/file", t.TempDir()
+	if err := unix.Mount("tmpfs", disk, "tmpfs", 0, "size=4m"); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = unix.Unmount(disk, unix.MNT_DETACH) }()
+	writeErr := os.WriteFile(source, make([]byte, size), 0o600)
+	from, openErr := os.Open(source)
+	to, err := os.Create(disk + "/file")
+	if err = errors.Join(writeErr, openErr, err); err != nil {
+		t.Fatal(err)
+	}
+	defer from.Close()
+	defer to.Close()
+	if err := Copy(to, from); !errors.Is(err, unix.ENOSPC) {
+		t.Errorf("a copy that takes the whole disk returns %v", err)
+	}
+}
