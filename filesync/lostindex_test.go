@@ -70,3 +70,23 @@ func TestAnIndexFromASnapshotRevertsNothing(t *testing.T) {
 	b.run()
 	wantNothingReverted(t, a, b)
 }
+
+// The marker rises before the index records a change. A full disk or a crash can come in between,
+// also at the very first change.
+func TestAFailedFirstSaveIsNoLostIndex(t *testing.T) {
+	st, a, b := pair(t)
+	b.sendTo()
+	s, _ := b.engine.folders[0].state()
+	b.stop()
+	a.write("x", "former")
+	a.sendTo()
+	st.activate("b", 2)
+	b.write("x", "successor")
+	root, err := s.openRoot()
+	must(t, err)
+	defer root.Close()
+	must(t, s.syncChanges(root, map[string]bool{"x": true}))
+	b.run()
+	b.sendTo(a)
+	allHave(t, withConflictCopies(t, map[string]string{"x": "successor"}, b, "former"), a, b)
+}

@@ -169,6 +169,11 @@ func (s *session) firstScan() error {
 			return err
 		}
 	}
+	if trusted && indexed.ID == 0 { // or a first save that fails would look like the loss of the index
+		if err := s.index.save(nil, s.generations.forIndex()); err != nil {
+			return err
+		}
+	}
 	first := scan{session: s, hashLarge: true, downtime: down}
 	if err := first.run(map[string]scanFlags{".": deep}); err != nil {
 		return err
