@@ -262,7 +262,8 @@ func decideRemoval(c *urfave.Context, m *member, args []string) error {
 			cluster.Plural(files, "file"), keepVersionsDays)
 	default:
 		fmt.Fprintf(out(c), "%s now fetches %s from the standbys; see 'understudy files status'.\n"+
-			"If some files were removed before the hold began, use 'understudy files restore --at TIME %s'.\n", on.Name, cluster.Plural(files, "file"), folder)
+			"The first files may have gone before the hold began. Find them with 'understudy files versions %s',\n"+
+			"and bring each back with 'understudy files restore PATH'.\n", on.Name, cluster.Plural(files, "file"), folder)
 	}
 	return nil
 }

@@ -152,7 +152,7 @@ func massRemoval(t *testing.T, g *testCluster) {
 	remove()
 	g.waitForOutput(t, other, "understudy files refuse "+notesFolder, "events")
 	expect(t, g.cluster(t, s.Active, "nodes", "remove", other), 1, "is held, and "+other+" may have the only copy")
-	expect(t, g.files(t, other, "refuse", notesFolder), 0, "60 files")
+	expect(t, g.files(t, other, "refuse", notesFolder), 0, "60 files", "understudy files versions "+notesFolder)
 	u.waitOn(t, s.Active)
 	remove()
 	expect(t, g.files(t, other, "confirm", notesFolder), 0, "60 files")
