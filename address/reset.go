@@ -58,8 +58,8 @@ func listConnections(family uint8, address netip.Addr) (list []socketID, err err
 	return list, err
 }
 
-// diagRequest returns a request with the struct inet_diag_req_v2. Package netlink can neither filter
-// a list nor destroy an IPv6 socket.
+// diagRequest returns a request with the struct inet_diag_req_v2. Package netlink can neither
+// filter a list nor destroy an IPv6 socket.
 func diagRequest(kind, flags int, family uint8, id socketID) *nl.NetlinkRequest {
 	const states = 0xfff &^ (1<<netlink.TCP_LISTEN | 1<<netlink.TCP_TIME_WAIT)
 	request := nl.NewNetlinkRequest(kind, flags)
@@ -68,8 +68,8 @@ func diagRequest(kind, flags int, family uint8, id socketID) *nl.NetlinkRequest 
 	return request
 }
 
-// localAddressFilter returns the attribute with which "ss src ADDRESS" filters. It holds the structs
-// inet_diag_bc_op and inet_diag_hostcond of linux/inet_diag.h.
+// localAddressFilter returns the attribute with which "ss src ADDRESS" filters. It holds the
+// structs inet_diag_bc_op and inet_diag_hostcond of linux/inet_diag.h.
 func localAddressFilter(address netip.Addr) []byte {
 	const bytecode, matchSource, anyPort = 1, 7, math.MaxUint32
 	family, size := uint8(unix.AF_INET6), uint8(12+16)

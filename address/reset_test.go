@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A stranger or a local user can create any number of other sockets. If the kernel listed those, the
-// address would leave late, and its clients would get no reset.
+// A stranger or a local user can create any number of other sockets. If the kernel listed those,
+// the address would leave late, and its clients would get no reset.
 func TestOnlyConnectionsToTheAddressAreListed(t *testing.T) {
 	t.Parallel()
 	run(t, "ip link set lo up")

@@ -37,7 +37,7 @@ func TestOwnerRunsTheScriptOfAnExportWithJobs(t *testing.T) {
 	must(t, divergence.WriteSQL(&script, divergence.Summary{Sequences: []divergence.Sequence{ids}}, &changes))
 
 	psql := exec.CommandContext(t.Context(), filepath.Join(pgtest.BinDir, "psql"), "-Xq", "--set=ON_ERROR_STOP=1", n.db.DSN()+" user=app")
-	// An operator deletes a job's line. A remainder with one quote would turn later values into commands.
+	// An operator deletes a job's line. An open quote would turn later values into commands.
 	psql.Stdin = bytes.NewReader(regexp.MustCompile(`.*unwanted.*`).ReplaceAll(script.Bytes(), nil))
 	out, err := psql.CombinedOutput()
 	if err != nil || strings.Count(string(out), "WARNING") != 1 || !strings.Contains(string(out), "the job import with {} is not enqueued") {

@@ -138,7 +138,7 @@ func (c Change) isNewJob() bool { return c.Op == Insert && [2]string{c.Schema, c
 
 // enqueueSQL adds a job as the application does, because the owner of its tables cannot write to
 // JobTable. A job that is refused must not roll back the rows of its transaction. The statement has
-// one line: if an operator deleted only a part of it, the open quote would turn values into commands.
+// one line, so an operator who deletes it leaves no open quote that turns values into commands.
 func enqueueSQL(c Change) string {
 	values := map[string]*string{}
 	for _, col := range c.New {
