@@ -217,6 +217,23 @@ func TestAlarms(t *testing.T) {
 	}
 }
 
+func TestNoAlarmClearsWhileTheMonitorsAreDown(t *testing.T) {
+	for _, tc := range alarmCases {
+		s := healthy()
+		tc.spoil(&s, &s.Nodes[0], &s.Nodes[1])
+		raised := Alarms(s)
+		for i := range s.Nodes {
+			s.Nodes[i].Report.Vitals = cluster.Vitals{}
+		}
+		for _, a := range raised {
+			stays := slices.ContainsFunc(Alarms(s), func(b Alarm) bool { return b.Key() == a.Key() })
+			if !stays && s.CanJudge(a) {
+				t.Errorf("the alarm %q clears; add %s to fromVitals in kinds.go", a.Text, a.Kind)
+			}
+		}
+	}
+}
+
 // When the network heals, a node reaches the majority's active node before its own verdict changes.
 func TestCutOffNodeDoesNotCallTheMajorityAMinority(t *testing.T) {
 	for mode, want := range map[cluster.Mode]string{cluster.MajorityMode: "b is cut off", cluster.AtRiskMode: "a serves a minority"} {
