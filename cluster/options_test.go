@@ -47,13 +47,16 @@ func TestOptionsAreReadByTheirNames(t *testing.T) {
 		err := errors.New("no option has this name; see knownOptions in options.go")
 		if i := slices.IndexFunc(known, func(o cluster.Option) bool { return o.Name == c.name }); i >= 0 {
 			err = getters[c.getter](known[i].Default)
+			if known[i].PerNode && strings.HasSuffix(c.receiver, `options("")`) && !c.isInTest() {
+				err = errors.New(`a node may override this option; pass its name instead of ""`)
+			}
 		}
 		if err != nil {
 			t.Errorf("%s: %s(%q): %v", c.at, c.getter, c.name, err)
 		}
 	}
 	for _, o := range known {
-		reads := func(c getterCall) bool { return c.name == o.Name && !strings.HasSuffix(c.at.Filename, "_test.go") }
+		reads := func(c getterCall) bool { return c.name == o.Name && !c.isInTest() }
 		if !slices.ContainsFunc(calls, reads) {
 			t.Errorf("no code outside the tests reads the option %s; if some does, name its variable o or options", o.Name)
 		}
@@ -61,9 +64,11 @@ func TestOptionsAreReadByTheirNames(t *testing.T) {
 }
 
 type getterCall struct {
-	at           token.Position
-	getter, name string
+	at                     token.Position
+	receiver, getter, name string
 }
+
+func (c getterCall) isInTest() bool { return strings.HasSuffix(c.at.Filename, "_test.go") }
 
 // getterCalls returns the calls of getters in all Go files of the module.
 func getterCalls(t *testing.T) (calls []getterCall) {
@@ -80,8 +85,8 @@ func getterCalls(t *testing.T) (calls []getterCall) {
 			return err
 		}
 		for n := range ast.Preorder(file) {
-			if getter, name, ok := asGetterCall(n); ok {
-				calls = append(calls, getterCall{files.Position(n.Pos()), getter, name})
+			if receiver, getter, name, ok := asGetterCall(n); ok {
+				calls = append(calls, getterCall{files.Position(n.Pos()), receiver, getter, name})
 			}
 		}
 		return nil
@@ -94,17 +99,17 @@ func getterCalls(t *testing.T) (calls []getterCall) {
 
 // asGetterCall recognizes a getter that is called with a literal name. Flags and HTTP headers have
 // such methods too. So the receiver must be named like options, or the name have an underscore.
-func asGetterCall(n ast.Node) (getter, name string, ok bool) {
+func asGetterCall(n ast.Node) (receiver, getter, name string, ok bool) {
 	call, ok := n.(*ast.CallExpr)
 	if !ok || len(call.Args) != 1 {
-		return "", "", false
+		return "", "", "", false
 	}
 	method, isMethod := call.Fun.(*ast.SelectorExpr)
 	literal, isLiteral := call.Args[0].(*ast.BasicLit)
 	if !isMethod || !isLiteral || getters[method.Sel.Name] == nil {
-		return "", "", false
+		return "", "", "", false
 	}
 	name = strings.Trim(literal.Value, "\"`")
-	receiver := strings.ToLower(types.ExprString(method.X))
-	return method.Sel.Name, name, receiver == "o" || strings.Contains(receiver, "options") || strings.Contains(name, "_")
+	receiver = strings.ToLower(types.ExprString(method.X))
+	return receiver, method.Sel.Name, name, receiver == "o" || strings.Contains(receiver, "options") || strings.Contains(name, "_")
 }
