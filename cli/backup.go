@@ -52,15 +52,16 @@ func backupCommand() *urfave.Command {
 }
 
 // runTask asks a node to run a task, and shows its progress and its result.
-func (m *member) runTask(c *urfave.Context, p *progress, name string, t backups.Task) (run backups.Run, err error) {
-	err = p.run(name, func() error {
+func (m *member) runTask(c *urfave.Context, p *progress, name string, t backups.Task) error {
+	var run backups.Run
+	err := p.run(name, func() (err error) {
 		run, err = backup.RunNow(c.Context, m.reg, t, p.Tick)
 		return err
 	})
 	if err == nil && run.Result != "" {
 		fmt.Fprintf(out(c), "%s, on %s: %s\n", t, run.Node, run.Result)
 	}
-	return run, err
+	return err
 }
 
 func createBackup(c *urfave.Context, m *member, _ []string) error {
@@ -73,19 +74,17 @@ func createBackup(c *urfave.Context, m *member, _ []string) error {
 		return err
 	}
 	// In this order, the time of the files is one that the database can reach.
-	if _, err := m.runTask(c, p, "back up the database", backups.Database); err != nil {
+	if err := m.runTask(c, p, "back up the database", backups.Database); err != nil {
 		return err
 	}
-	if _, err := m.runTask(c, p, "back up the files", backups.Files); err != nil {
+	if err := m.runTask(c, p, "back up the files", backups.Files); err != nil {
 		return err
 	}
-	_, err = m.runTask(c, p, "archive the latest commits", backups.WAL)
-	return err
+	return m.runTask(c, p, "archive the latest commits", backups.WAL)
 }
 
 func drillBackups(c *urfave.Context, m *member, _ []string) error {
-	_, err := m.runTask(c, newProgress(c), "restore the newest backup, and compare it", backups.Drill)
-	return err
+	return m.runTask(c, newProgress(c), "restore the newest backup, and compare it", backups.Drill)
 }
 
 // listBackups also works on a host without a cluster.
