@@ -45,7 +45,7 @@ func (j *job) self() string { return j.Record.Node.Name }
 
 func (j *job) inCluster(skipStandbys bool) []step {
 	steps := slices.Concat([]step{
-		{"archive the latest commits", func(ctx context.Context) error { return j.backUp(ctx, backups.WAL) }},
+		{"archive the latest commits", j.archiveWAL},
 		{"fetch the kept versions", j.prepareVersions},
 	}, j.prepare(), []step{
 		{stepStop, j.stopApplication},
@@ -129,9 +129,9 @@ func (h *Host) report(ctx context.Context, n cluster.Node) (cluster.Report, bool
 	return r, err == nil
 }
 
-// backUp runs a task if the cluster can. A restore must also work when nothing else does.
-func (h *Host) backUp(ctx context.Context, t backups.Task) error {
-	if err := h.runTask(ctx, t, backUpTimeout); err != nil && ctx.Err() == nil {
+// archiveWAL archives the latest commits, or warns. A restore must work when nothing else does.
+func (h *Host) archiveWAL(ctx context.Context) error {
+	if err := h.runTask(ctx, backups.WAL, backUpTimeout); err != nil && ctx.Err() == nil {
 		h.Show.Note("warning: " + err.Error())
 	}
 	return ctx.Err()

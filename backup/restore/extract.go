@@ -44,7 +44,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 		if state, err := registry.RetryRead(ctx, reg.Backups.Get); err != nil {
 			reg = nil // a table can be restored without Consul
 		} else if e.Path == "" && state.Runs[backups.WAL].Succeeded.Before(cmp.Or(e.At, time.Now())) {
-			_ = h.backUp(ctx, backups.WAL) // it warns
+			_ = h.archiveWAL(ctx) // it warns
 		}
 	}
 	release := backup.AnnounceReader(ctx, reg, h.Show.Tick)
