@@ -207,7 +207,7 @@ func (c *conn) list(ctx context.Context, prefix string) (api.KVPairs, error) {
 }
 
 // transact runs ops in one transaction. If a condition fails, the error wraps txnRefused.
-func (c *conn) transact(ctx context.Context, doing string, ops ...*api.KVTxnOp) (api.TxnResults, error) {
+func (c *conn) transact(ctx context.Context, doing string, ops ...*api.KVTxnOp) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	var txn api.TxnOps
@@ -216,17 +216,17 @@ func (c *conn) transact(ctx context.Context, doing string, ops ...*api.KVTxnOp) 
 	}
 	ok, answer, _, err := c.api.Txn().Txn(txn, reading(ctx))
 	if err != nil {
-		return nil, failed(doing, err)
+		return failed(doing, err)
 	}
 	if !ok {
 		for _, e := range answer.Errors {
 			if strings.Contains(e.What, "Permission denied") {
-				return nil, fmt.Errorf("%s: %w: %s", doing, ErrRefused, e.What)
+				return fmt.Errorf("%s: %w: %s", doing, ErrRefused, e.What)
 			}
 		}
-		return nil, fmt.Errorf("%s: %w", doing, txnRefused(answer.Errors))
+		return fmt.Errorf("%s: %w", doing, txnRefused(answer.Errors))
 	}
-	return answer.Results, nil
+	return nil
 }
 
 // txnRefused is the error of a transaction that was rolled back because a condition failed.

@@ -82,7 +82,7 @@ func (c *Events) Trim(ctx context.Context) error {
 		for _, key := range keys[:min(len(keys)-MaxEvents, 64)] {
 			ops = append(ops, &api.KVTxnOp{Verb: api.KVDelete, Key: key})
 		}
-		if _, err := c.transact(ctx, "delete old events", ops...); err != nil {
+		if err := c.transact(ctx, "delete old events", ops...); err != nil {
 			return err
 		}
 		keys = keys[len(ops):]

@@ -81,7 +81,7 @@ func (c *Lock) Acquire(ctx context.Context, value cluster.Leader, ttl time.Durat
 		return nil, err
 	}
 	for attempt := 0; ; attempt++ {
-		_, err = c.transact(ctx, "take the leader lock", assigned,
+		err = c.transact(ctx, "take the leader lock", assigned,
 			&api.KVTxnOp{Verb: api.KVLock, Key: keyLeader, Value: encode(value), Session: id})
 		if err == nil {
 			return &Lease{c: c, id: id, ttl: ttl, checks: checks, value: value}, nil
@@ -159,7 +159,7 @@ func (l *Lease) move(ctx context.Context, ttl time.Duration) error {
 	if err != nil {
 		return err
 	}
-	_, err = l.c.transact(ctx, "bind the leader lock",
+	err = l.c.transact(ctx, "bind the leader lock",
 		&api.KVTxnOp{Verb: api.KVCheckIndex, Key: keyLeader, Index: pair.ModifyIndex},
 		&api.KVTxnOp{Verb: api.KVUnlock, Key: keyLeader, Value: pair.Value, Session: before},
 		&api.KVTxnOp{Verb: api.KVLock, Key: keyLeader, Value: pair.Value, Session: id})
@@ -365,7 +365,7 @@ func (l *Lease) Update(ctx context.Context, value cluster.Leader) error {
 		return err
 	}
 	id := l.ID()
-	_, err := l.c.transact(ctx, "write the leader key",
+	err := l.c.transact(ctx, "write the leader key",
 		&api.KVTxnOp{Verb: api.KVCheckSession, Key: keyLeader, Session: id},
 		&api.KVTxnOp{Verb: api.KVLock, Key: keyLeader, Value: encode(value), Session: id})
 	if _, _, refused := refusal(err); refused {
@@ -392,7 +392,7 @@ func (l *Lease) Release(ctx context.Context) error {
 	id, value := l.id, l.value
 	l.mu.Unlock()
 	value.Ready = false
-	_, err := l.c.transact(ctx, "release the leader lock",
+	err := l.c.transact(ctx, "release the leader lock",
 		&api.KVTxnOp{Verb: api.KVUnlock, Key: keyLeader, Value: encode(value), Session: id})
 	if _, _, refused := refusal(err); err != nil && !refused {
 		return err

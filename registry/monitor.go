@@ -73,6 +73,5 @@ func (c *Monitor) Archive(ctx context.Context, change history.Change, archived [
 			ops = append(ops, &api.KVTxnOp{Verb: api.KVDelete, Key: changeKey(old.Epoch)})
 		}
 	}
-	_, err := c.transact(ctx, "archive a change", ops...)
-	return err
+	return c.transact(ctx, "archive a change", ops...)
 }

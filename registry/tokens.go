@@ -137,7 +137,7 @@ func (c *Tokens) Use(ctx context.Context, id string, matches func(hash string) b
 			return err
 		}
 		t.Used = &TokenUse{Node: by.Node, Kind: by.Kind, Key: by.Key, At: now}
-		_, err = c.transact(ctx, doing,
+		err = c.transact(ctx, doing,
 			&api.KVTxnOp{Verb: api.KVCheckNotExists, Key: keyNodes + by.Node},
 			&api.KVTxnOp{Verb: api.KVCAS, Key: prefixTokens + id, Value: encode(t), Index: old.ModifyIndex})
 		op, _, refused := refusal(err)

@@ -139,7 +139,7 @@ func (c *Store) AddNode(ctx context.Context, n cluster.Node) error {
 			}
 			index = old.ModifyIndex
 		}
-		_, err = c.transact(ctx, doing,
+		err = c.transact(ctx, doing,
 			&api.KVTxnOp{Verb: api.KVGet, Key: keyCluster},
 			&api.KVTxnOp{Verb: api.KVCAS, Key: keyNodes + n.Name, Value: encode(n), Index: index},
 			&api.KVTxnOp{Verb: api.KVDelete, Key: keyRemoved + n.Name})
@@ -208,7 +208,7 @@ func (c *Store) RemoveNodeIf(ctx context.Context, name, by string, check func(cl
 		if err := c.tokens.revokeUsedBy(ctx, name); err != nil {
 			return err
 		}
-		_, err = c.transact(ctx, doing, append(conditions,
+		err = c.transact(ctx, doing, append(conditions,
 			&api.KVTxnOp{Verb: api.KVDeleteCAS, Key: keyNodes + name, Index: old.ModifyIndex},
 			&api.KVTxnOp{Verb: api.KVSet, Key: keyRemoved + name, Value: tomb})...)
 		if _, _, refused := refusal(err); !refused {
@@ -267,7 +267,7 @@ func (c *Store) SetElected(ctx context.Context, seen cluster.View, a cluster.Ass
 	if a.Epoch == 0 {
 		return false, fmt.Errorf("assign epoch 0 to %s: %w", a.Node, ErrOldEpoch)
 	}
-	_, err = c.transact(ctx, "write the elected node", unchangedSince(keyLeader, seen.LeaderIndex),
+	err = c.transact(ctx, "write the elected node", unchangedSince(keyLeader, seen.LeaderIndex),
 		&api.KVTxnOp{Verb: api.KVCAS, Key: keyElected, Value: encode(a), Index: seen.ElectedIndex})
 	if _, _, refused := refusal(err); refused {
 		return false, nil
@@ -281,7 +281,7 @@ func (c *Store) SetElected(ctx context.Context, seen cluster.View, a cluster.Ass
 // The session must hold the leader lock, or the error wraps ErrSessionGone. So a node that has seen
 // the lock free has also seen the final sync set.
 func (c *Store) SetSync(ctx context.Context, session string, index uint64, s cluster.SyncSet) (ok bool, err error) {
-	_, err = c.transact(ctx, "publish the sync set",
+	err = c.transact(ctx, "publish the sync set",
 		&api.KVTxnOp{Verb: api.KVCheckSession, Key: keyLeader, Session: session},
 		// Consul skips a write that changes nothing, so the flags differ each time.
 		&api.KVTxnOp{Verb: api.KVCAS, Key: keySync, Value: encode(s), Index: index, Flags: index})
