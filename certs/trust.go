@@ -142,10 +142,9 @@ func (d Dir) Trust(casPEM, keyPEM []byte) error {
 type Succession struct {
 	Old, New []byte // PEM
 	Key      []byte // of New, PEM
-	Begun    bool   // this node already trusts both
-	// Unsure means that New may be the old CA. A manager that has switched to the new CA looks like
-	// one that joined before the switch: both have two CAs, and the key of the first only.
-	Unsure bool
+	// Begun means that this node already trusts both. New may then be the old CA: a manager that has
+	// switched to the new CA looks like one that joined before the switch.
+	Begun bool
 }
 
 // Succession creates a new CA in memory only. If a rotation is in progress on this node, it returns
@@ -170,7 +169,6 @@ func (d Dir) Succession(clusterID string) (s Succession, err error) {
 		of = caForKey(cas, next)
 		s.Key, err = read(d.NextCAKeyFile())
 	case len(cas) > 1:
-		s.Unsure = true
 		s.Key, err = d.CAKey()
 	default:
 		return d.newSuccession(cas[0], clusterID)

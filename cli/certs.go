@@ -200,7 +200,7 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	defer m.close()
 	if c.Bool("ca") {
-		return m.replaceCA(ctx, c, false)
+		return m.replaceCA(ctx, c)
 	}
 	view, err := m.view(ctx)
 	if err != nil {
@@ -226,10 +226,10 @@ func rotateCerts(c *urfave.Context) error {
 	return errors.Join(failed...)
 }
 
-// replaceCA gives the cluster a new CA. For fresh, see membership.CARotation.
-func (m *member) replaceCA(ctx context.Context, c *urfave.Context, fresh bool) error {
+// replaceCA gives the cluster a new CA.
+func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
 	say := func(line string) { fmt.Fprintln(out(c), line) }
-	if err := (membership.CARotation{Host: m.host, Peers: m.peers, View: m.view, Say: say, Fresh: fresh}).Run(ctx); err != nil {
+	if err := (membership.CARotation{Host: m.host, Peers: m.peers, View: m.view, Say: say}).Run(ctx); err != nil {
 		return err
 	}
 	say("The cluster has a new CA. Existing join tokens are no longer valid.")

@@ -99,7 +99,7 @@ func removeServer(c *urfave.Context, m *member, name string) error {
 // rotateKeys replaces the cluster's keys that a removed node knew. The CA comes first: its key
 // grants more access, and the removed node cannot delay its rotation by staying in gossip.
 func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
-	err := m.replaceCA(ctx, c, true)
+	err := m.replaceCA(ctx, c)
 	if err == nil {
 		err = m.replaceGossipKey(ctx, c)
 	}

@@ -20,9 +20,6 @@ type CARotation struct {
 	Peers CAPeers
 	View  func(context.Context) (cluster.View, error)
 	Say   func(string)
-	// Fresh makes Run end with a key that it created itself. A removed manager may hold the key of
-	// an interrupted rotation.
-	Fresh bool
 }
 
 // CAPeers calls the members, including this one.
@@ -37,7 +34,8 @@ type CAPeers interface {
 var _ CAPeers = (*api.Client)(nil)
 
 // Run rotates the CA. After a failure, repeat it where the error says. It does not start
-// while a member is unreachable.
+// while a member is unreachable. It ends with a key that it created itself, because a removed
+// manager or a thief may hold the key of an interrupted rotation.
 func (s CARotation) Run(ctx context.Context) error {
 	if n := s.Host.Record.Node; n.Kind != cluster.Manager {
 		return fmt.Errorf("%s is a %s and does not hold the CA's key; run the command on a manager", n.Name, n.Kind)
@@ -74,17 +72,10 @@ func (s CARotation) Run(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	if err := s.end(ctx, ca, next); err != nil {
+	if err := s.end(ctx, ca, next); err != nil || !ca.Begun {
 		return err
 	}
-	switch {
-	case s.Fresh && ca.Begun:
-		s.Say("The interrupted rotation is complete. A removed node may know its key, so another one follows.")
-	case ca.Unsure:
-		s.Say("The interrupted rotation has ended. This node cannot tell which CA was the new one, so another one follows.")
-	default:
-		return nil
-	}
+	s.Say("The interrupted rotation is complete. Its key may be known to others, so another one follows.")
 	return s.Run(ctx)
 }
 

@@ -29,7 +29,6 @@ type members struct {
 	failAt int  // this call fails; 0: none
 	done   bool // fail after the call has taken effect
 	away   string
-	fresh  bool   // see CARotation
 	each   func() // after each call
 }
 
@@ -122,7 +121,7 @@ func (m *members) run(from string) error { return m.rotation(from, m).Run(m.t.Co
 
 func (m *members) rotation(from string, peers CAPeers) CARotation {
 	h := &node.Host{Certs: m.dirs[from], Record: node.Record{Node: m.nodes[from], Info: cluster.Info{ID: "c1"}}}
-	return CARotation{Host: h, Peers: peers, Fresh: m.fresh, Say: func(string) {},
+	return CARotation{Host: h, Peers: peers, Say: func(string) {},
 		View: func(context.Context) (cluster.View, error) { return cluster.View{Nodes: maps.Clone(m.nodes)}, nil },
 	}
 }
@@ -221,7 +220,7 @@ func TestCARotationAfterRemoval(t *testing.T) {
 		must(t, err)
 		delete(m.nodes, "n3")
 		delete(m.dirs, "n3")
-		m.fresh, m.calls, m.failAt = true, 0, at
+		m.calls, m.failAt = 0, at
 		if failed = m.run("n1") != nil; failed {
 			m.failAt = 0
 			must(t, m.run("n1"))

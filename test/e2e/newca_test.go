@@ -44,20 +44,17 @@ func TestNewCA(t *testing.T) {
 
 	open := g.keepOpen(t, "node1", old, ofPostgres)
 	var begun []certs.Info // by the first attempt
-	var rotatedAgain bool  // the kill came after node1 had switched to the new CA
 	after := g.underWrites(t, func() {
 		g.killOnOutput(t, "node1", "node1 trusts both CAs", "certs", "rotate", "--ca")
 		if begun = g.trustedCAs(t, "node1"); len(begun) != 2 {
 			t.Fatalf("after the interrupted rotation the CAs are %v, want two", begun)
 		}
 		expect(t, g.command(t, "node1", "certs", "show"), 0, "(CA)", "(other CA)")
-		lines := []string{"The cluster has a new CA", "tokens are no longer valid"}
+		lines := []string{"another one follows", "The cluster has a new CA", "tokens are no longer valid"}
 		for _, name := range all {
 			lines = append(lines, name+" trusts both CAs", name+" has a new certificate", name+" trusts the new CA alone")
 		}
-		repeated := g.command(t, "node1", "certs", "rotate", "--ca")
-		expect(t, repeated, 0, lines...)
-		rotatedAgain = strings.Contains(repeated.out, "another one follows")
+		expect(t, g.command(t, "node1", "certs", "rotate", "--ca"), 0, lines...)
 	})
 	if after.Epoch != epoch {
 		t.Errorf("the epoch changed from %d to %d, want no failover", epoch, after.Epoch)
@@ -71,7 +68,7 @@ func TestNewCA(t *testing.T) {
 	now := g.certificates(t, "node1")
 	for _, name := range all {
 		cas := g.trustedCAs(t, name)
-		if len(cas) != 1 || cas[0].Fingerprint == was[0].Fingerprint || slices.Contains(begun, cas[0]) == rotatedAgain {
+		if len(cas) != 1 || cas[0].Fingerprint == was[0].Fingerprint || slices.Contains(begun, cas[0]) {
 			t.Errorf("%s trusts %v, want only the new CA", name, cas)
 		}
 		if now[name].Fingerprint == before[name].Fingerprint {
