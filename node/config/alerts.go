@@ -58,7 +58,7 @@ func (a *Alerts) complete() error {
 	}
 	for i, hook := range a.Hooks {
 		if !filepath.IsAbs(hook) || slices.Contains(a.Hooks[:i], hook) {
-			return fmt.Errorf("alerts.hooks: %q must be an absolute path, and listed once", hook)
+			return fmt.Errorf("alerts.hooks[%d] must be an absolute path, and listed once", i) // it may be a webhook's URL
 		}
 	}
 	for i, w := range a.Webhooks {
@@ -75,7 +75,7 @@ func (a *Alerts) complete() error {
 func (m *Mail) complete() error {
 	number, err := port(m.Server)
 	if err != nil {
-		return fmt.Errorf("alerts.mail.server must look like smtp.example.org:587: %w", err)
+		return errors.New("alerts.mail.server must look like smtp.example.org:587") // it may be a URL with a password
 	}
 	if m.TLS == "" && number == 465 {
 		m.TLS = MailImplicit

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"time"
 
@@ -129,8 +130,11 @@ func withoutSecrets(err error) error {
 			text += fmt.Sprintf(", at '%s: %s'", colon.Prev.Value, value)
 		}
 	}
-	return errors.New(text)
+	return errors.New(afterScheme.ReplaceAllString(text, "://..."))
 }
+
+// afterScheme matches the rest of a URL that an error quotes as a key or as a value.
+var afterScheme = regexp.MustCompile(`://[^\s"]+`)
 
 func parse(text []byte, root string, postgres int) (Config, error) {
 	c := Defaults()

@@ -37,8 +37,17 @@ func TestLoadFillsInDefaultsUnderTheRoot(t *testing.T) {
 
 // A viewer of the dashboard can see this error.
 func TestLoadQuotesNoSecret(t *testing.T) {
-	if _, _, err := load(t, "alerts:\n  webhooks:\n    - url: https://example.org/SECRET\n  hook: x\n"); err == nil || strings.Contains(err.Error(), "SECRET") {
-		t.Errorf("got %v", err)
+	for _, text := range []string{
+		"alerts:\n  webhooks:\n    - url: https://example.org/SECRET\n  hook: x\n",
+		"alerts: {hooks: [https://example.org/SECRET]}",
+		"alerts: {webhooks: [{https://example.org/SECRET}]}",
+		"alerts:\n  repeat: 1h\n    - https://SECRET/SECRET\n",
+		"alerts: {mail: {server: 'smtp://anna:SECRET@example.org:587'}}",
+		"services: {leader: [a], checks: [{unit: a, command: ['curl -u anna:SECRET localhost']}]}",
+	} {
+		if _, _, err := load(t, text); err == nil || strings.Contains(err.Error(), "SECRET") {
+			t.Errorf("%q: got %v", text, err)
+		}
 	}
 }
 

@@ -135,7 +135,7 @@ func (c *Check) validateProbe() error {
 	}
 	switch {
 	case !filepath.IsAbs(c.Command[0]):
-		return fmt.Errorf("command: %q is not an absolute path; for a shell, write [/bin/sh, -c, SCRIPT]", c.Command[0])
+		return errors.New("command must begin with an absolute path; for a shell, write [/bin/sh, -c, SCRIPT]")
 	case c.Status != 0 || c.Host != "":
 		return errors.New("status and host apply only to a url")
 	case !userName.MatchString(c.User):
