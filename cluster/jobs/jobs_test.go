@@ -2,6 +2,7 @@ package jobs
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -136,6 +137,19 @@ func TestMustWaitAfterAMinorityHasWon(t *testing.T) {
 	for since, want := range map[time.Duration]bool{Grace(cluster.Runner) - 1: true, Grace(cluster.Runner): false} {
 		if got := MustWait(v, now, now.Add(time.Second), now.Add(-since)); got != want {
 			t.Errorf("%s after the former lease: got %t", since, got)
+		}
+	}
+}
+
+// The next attempt creates these directories in /run, perhaps on the active node.
+func TestProgressCannotUseUpInodes(t *testing.T) {
+	deep := strings.Repeat("d/", 150)
+	if err := (Progress{deep + "a": nil, deep + "b": nil}).Check(); err != nil {
+		t.Error(err)
+	}
+	for _, p := range []Progress{{"a/" + deep + "a": nil, "b/" + deep + "b": nil}, {strings.Repeat("d/", 250_000) + "a": nil}} {
+		if p.Check() == nil {
+			t.Errorf("%d files in too many directories are accepted", len(p))
 		}
 	}
 }

@@ -17,6 +17,8 @@ const (
 	MaxOutput        = 4 << 20 // the end of the output
 	MaxProgress      = 512 << 10
 	MaxProgressFiles = 100
+	// MaxProgressEntries also counts the directories.
+	MaxProgressEntries = 2 * MaxProgressFiles
 )
 
 // Order is what the active node says to the node of an attempt.
@@ -76,10 +78,18 @@ func (p Progress) Checksum() string {
 
 // Check returns an error if the progress is too large to keep.
 func (p Progress) Check() error {
-	size := 0
+	size, dirs := 0, map[string]bool{}
 	for name, data := range p {
 		if size += len(name) + len(data); name != cluster.OneLine(name) {
 			return fmt.Errorf("the name %.40q has unusual characters", name)
+		}
+		for i, c := range name {
+			if c == '/' {
+				dirs[name[:i]] = true
+			}
+			if len(dirs) > MaxProgressEntries { // a runner could use up the inodes of another node's /run
+				return errors.New("the directory has too many entries")
+			}
 		}
 	}
 	if size > MaxProgress || len(p) > MaxProgressFiles {

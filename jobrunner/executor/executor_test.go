@@ -72,6 +72,7 @@ func TestCallersAreNotTrusted(t *testing.T) {
 		func(o *jobs.Order) { o.Name = "/bin/id" },
 		func(o *jobs.Order) { o.Start.Parameters = map[string]string{"ld_preload": "x"} },
 		func(o *jobs.Order) { o.Start.Progress = jobs.Progress{"../outside": nil} },
+		func(o *jobs.Order) { o.Start.Progress = jobs.Progress{strings.Repeat("a/", 201) + "deep": nil} },
 	} {
 		e, o := start(t, "echo ran", time.Minute, nil)
 		change(&o)

@@ -14,6 +14,9 @@ import (
 
 // writeProgress creates a new directory below parent, with the files of an earlier attempt.
 func writeProgress(parent string, p jobs.Progress) (dir string, err error) {
+	if err := p.Check(); err != nil {
+		return "", err
+	}
 	if dir, err = os.MkdirTemp(parent, "progress-"); err != nil {
 		return "", err
 	}
@@ -34,7 +37,7 @@ func writeProgress(parent string, p jobs.Progress) (dir string, err error) {
 func readProgress(dir string) (jobs.Progress, error) {
 	p, entries := jobs.Progress{}, 0
 	return p, fs.WalkDir(os.DirFS(dir), ".", func(name string, entry fs.DirEntry, err error) error {
-		if entries++; entries > 2*jobs.MaxProgressFiles {
+		if entries++; entries > jobs.MaxProgressEntries {
 			return errors.New("the directory has too many entries")
 		}
 		if err != nil || !entry.Type().IsRegular() {
