@@ -77,6 +77,9 @@ func signerOf(cert *x509.Certificate, cas []*x509.Certificate) *x509.Certificate
 	return nil
 }
 
+// SeeOtherCA ends the errors about a member whose CAs block a rotation.
+const SeeOtherCA = `see "If a member trusts another CA" in docs/guides/certificates.md`
+
 // Trust replaces the trusted CAs with casPEM, whose first CA is the signing one. Managers also pass
 // a key: that of the signing CA, or that of the next CA, which goes to NextCAKeyFile.
 //
@@ -104,7 +107,7 @@ func (d Dir) Trust(casPEM, keyPEM []byte) error {
 		return !slices.ContainsFunc(now, func(known *x509.Certificate) bool { return hasPin(known, pinOf(ca)) })
 	}
 	if len(now) > 1 && slices.ContainsFunc(cas, isUnknown) {
-		return errors.New("trust CAs: another rotation of the CA has begun")
+		return errors.New("trust CAs: another rotation of the CA has begun; if it never ends, " + SeeOtherCA)
 	}
 	signs := true
 	if len(keyPEM) > 0 {

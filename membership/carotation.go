@@ -48,13 +48,11 @@ func (s CARotation) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for _, name := range slices.Sorted(maps.Keys(has)) {
-		if !ca.Begun && len(has[name].CAs) > 1 {
-			return fmt.Errorf("another manager began a rotation of the CA, which %s knows of and this node does not; repeat the command on %s", name, name)
-		}
-	}
 	both, next := slices.Concat(ca.Old, ca.New), slices.Concat(ca.New, ca.Old)
 	if !ca.Begun { // every rotation begins on the same manager, which accepts only one at a time
+		if err := s.checkNotBegun(view, has); err != nil {
+			return err
+		}
 		first := view.Nodes[view.Managers()[0]]
 		if err := s.trust(ctx, first, both, ca.Key); err != nil {
 			return fmt.Errorf("%w; the members still trust each other; repeat the command on %s", err, first.Name)
@@ -77,6 +75,20 @@ func (s CARotation) Run(ctx context.Context) error {
 	}
 	s.Say("The interrupted rotation is complete. Its key may be known to others, so another one follows.")
 	return s.Run(ctx)
+}
+
+// checkNotBegun fails if a member trusts two CAs. Only a manager can continue such a rotation.
+func (s CARotation) checkNotBegun(view cluster.View, has map[string]certs.Trusted) error {
+	for _, name := range s.order(view) {
+		switch {
+		case len(has[name].CAs) < 2:
+		case view.Nodes[name].Kind == cluster.Manager:
+			return fmt.Errorf("another manager began a rotation of the CA, which %s knows of and this node does not; repeat the command on %s", name, name)
+		default:
+			return fmt.Errorf("%s trusts a CA that this node does not know; %s", name, certs.SeeOtherCA)
+		}
+	}
+	return nil
 }
 
 // end makes every member trust only the new CA. This node comes last, so that it can detect an

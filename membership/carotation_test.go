@@ -321,6 +321,31 @@ func TestTwoCARotationsAtOnce(t *testing.T) {
 	}
 }
 
+// A manager that is taken over can give each member a second CA before it is removed. The guide
+// says how to continue.
+func TestCARotationWithPlantedCAs(t *testing.T) {
+	for _, planted := range [][]string{{"r1"}, {"n2", "n1"}} {
+		m := newMembers(t)
+		was := m.ca()
+		for _, name := range planted {
+			s, err := m.dirs["n1"].Succession("c1")
+			must(t, err)
+			if name == "r1" {
+				s.Key = nil
+			}
+			must(t, m.dirs[name].Trust(slices.Concat(s.Old, s.New), s.Key))
+		}
+		if err := m.run("n1"); err == nil || !strings.Contains(err.Error(), "If a member trusts another CA") {
+			t.Errorf("planted on %v: %v", planted, err)
+		}
+		cas, err := m.dirs["n1"].CA()
+		must(t, err)
+		must(t, os.WriteFile(m.dirs[planted[0]].CAFile(), cas, 0o644))
+		must(t, m.run("n1"))
+		m.ended(fmt.Sprint("planted on ", planted), was)
+	}
+}
+
 func TestCARotationRefuses(t *testing.T) {
 	m := newMembers(t)
 	was := m.ca()
