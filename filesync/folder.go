@@ -123,6 +123,7 @@ func (f *folder) entry(name string) (e *replica.Entry) {
 // cannot know: in a minority partition, the last view from Consul is out of date. The leader key
 // also names a fenced node until its successor has the lock, and that node must decide nothing.
 // Right after a boot its term may still say that it serves, so it must also have had the lock.
+// After a freeze, both the term and the view are out of date; see hasSuccessor.
 //
 // A node takes back its unconfirmed removals when another one is active. After a minority, those
 // are all that it has made. So no other node counts while this one may still win the heal, or has
@@ -134,7 +135,7 @@ func (f *folder) applyRole() (active string) {
 	f.with(func(r *replica.Replica) {
 		role := f.engine.role.get()
 		named, elected := role.active == f.engine.opts.Name, term.Serving || term.Promoting
-		fenced := named && (!role.hadLock || !elected)
+		fenced := named && (!role.hadLock || !elected || f.engine.hasSuccessor(term))
 		mayWin := !named && (term.Undecided || elected && role.epoch < term.Epoch)
 		if role.current && !term.Minority && !fenced && !mayWin {
 			active = role.active

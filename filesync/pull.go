@@ -231,7 +231,7 @@ func (p *puller) installAll(root *tree.Dir, jobs []*job) error {
 	var entries []*replica.Entry
 	touched := map[string]bool{}
 	term := p.engine.opts.Term()
-	phase := p.terms.phase(term)
+	phase := p.phaseOfWrites(term)
 	mayBeReplaced := phase == termMinority || phase != termServing && !term.Promoting
 	for _, j := range jobs {
 		j.inTerm, j.serving = phase != termClosed, term.Serving

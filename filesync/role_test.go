@@ -241,3 +241,43 @@ func TestAMinorityDoesNotKnowFilesFromAfterItsClosedTerm(t *testing.T) {
 	}
 	allHave(t, withConflictCopies(t, map[string]string{"41": "majority"}, a, "upload"), a, b)
 }
+
+// a was frozen during a failover. When it thaws, b's files reach it before Consul's view does, and
+// before its handler-runner has ended the term.
+func TestAThawedNodeReplacesNoFileOfItsSuccessor(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	st.activate("a", 1)
+	frozen := newStore()
+	frozen.view = st.view
+	a.store, a.opts.LateWrites = frozen, time.Hour
+	a.opts.Term = func() cluster.Term { return cluster.Term{ID: "1", Epoch: 1, Serving: true} }
+	a.run()
+	b.run()
+	for _, name := range []string{"early", "late"} {
+		a.write(name, "old")
+	}
+	a.sendTo(b)
+
+	st.activate("b", 2)
+	eventually(t, "a hears of the new epoch", func() bool { return a.engine.network.knowsEpochAfter(1) })
+	b.write("early", "acknowledged")
+	b.write("late", "acknowledged")
+	has(t, "early", "acknowledged", a)
+	has(t, "late", "acknowledged", a)
+	a.engine.folders[0].with(func(r *replica.Replica) {
+		if r.IsActive() {
+			t.Error("a still decides conflicts")
+		}
+	})
+	a.write("early", "stale")
+	a.sendTo(b)
+
+	frozen.activate("b", 2)
+	inSync(t, 2, a)
+	a.write("late", "stale")
+	a.sendTo(b)
+	if b.read("early") != "acknowledged" || b.read("late") != "acknowledged" || len(b.engine.Conflicts()) != 2 {
+		t.Errorf("b has %v; want its own files, and two conflict copies", b.contents())
+	}
+}

@@ -375,7 +375,7 @@ func (s *scan) record() error {
 			seen[f.name] = true
 			f.overSuccessor = !elected && term.ID != "" && f.old.AfterTerm == firstTermID(term)
 			f.overdue = term.ID == s.terms.get().Seen && f.isOverdue(s.terms)
-			e := f.entry(r, authorOf(f, s.terms.phase(term), down))
+			e := f.entry(r, authorOf(f, s.phaseOfWrites(term), down))
 			e.Suspect = e.Suspect || s.downtime.origin == lostIndex && e.Unversioned()
 			entries = append(entries, e)
 		}

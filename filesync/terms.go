@@ -66,6 +66,22 @@ func servingUntilReplaced(read func() cluster.Term, isReplacedAfter func(cluster
 	}
 }
 
+// hasSuccessor reports whether another manager knows a later epoch than this node's term and view.
+// A node that was frozen can hear that, and get its successor's files, before it hears from Consul.
+// This must not end the term; see servingUntilReplaced.
+func (e *Engine) hasSuccessor(term cluster.Term) bool {
+	return e.network.knowsEpochAfter(max(term.Epoch, e.role.get().epoch))
+}
+
+// phaseOfWrites is the phase of the term, but counts the writes of a replaced node as late.
+func (s *session) phaseOfWrites(term cluster.Term) termPhase {
+	phase := s.terms.phase(term)
+	if phase == termServing && s.engine.hasSuccessor(term) {
+		return termEnding
+	}
+	return phase
+}
+
 // firstTermID is the value of Entry.AfterTerm in a term. A minority shares it with the term before,
 // if its database has followed no node since. It then knows nothing of the files that have arrived.
 func firstTermID(term cluster.Term) string { return cmp.Or(term.FirstID, term.ID) }
