@@ -245,28 +245,31 @@ func (l *link) ClusterConfig(_ protocol.Connection, config *protocol.ClusterConf
 		beat.scanning = beat.scanning || strings.Contains(c.Label, scanningLabel)
 		beat.indexLost = beat.indexLost || strings.HasSuffix(c.Label, lostIndexLabel)
 	}
-	if !slices.ContainsFunc(l.engine.folders, func(f *folder) bool { return !readyFolders[f.ID] }) {
-		l.noteHeartbeat(&beat) // first, or a replaced node could decide on the peer's files
+	if len(readyFolders) > 0 {
+		l.noteEpoch(&beat) // first, or a replaced node could decide on the peer's files
 	}
-	changed := false
+	all, changed := true, false
 	for _, f := range l.engine.folders {
 		ready := readyFolders[f.ID]
 		f.with(func(r *replica.Replica) {
 			p := r.Peer(l.peer.name)
-			changed = changed || p.Ready() != ready
+			all, changed = all && ready, changed || p.Ready() != ready
 			p.SetReady(ready)
 		})
 	}
 	l.starting.Store(&starting)
+	if all {
+		l.peer.heard.Store(&beat)
+	}
 	if changed {
 		l.engine.changed.notify()
 	}
 	return nil
 }
 
-// noteHeartbeat stores a heartbeat whose folders are all ready. Its epoch may end this node's role.
-func (l *link) noteHeartbeat(beat *heartbeat) {
-	if last := l.peer.heard.Swap(beat); last == nil || last.epoch != beat.epoch {
+// noteEpoch stores a heartbeat that has an epoch. That epoch may end this node's role.
+func (l *link) noteEpoch(beat *heartbeat) {
+	if l.peer.latest.Swap(beat).recentEpoch() != beat.epoch {
 		for _, f := range l.engine.folders {
 			f.applyRole()
 		}

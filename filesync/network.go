@@ -53,6 +53,7 @@ type peer struct {
 	stop    func() // returns when the connection has ended
 	link    atomic.Pointer[link]
 	heard   atomic.Pointer[heartbeat] // the last one in which all its folders were ready
+	latest  atomic.Pointer[heartbeat] // the last one in which any was
 }
 
 // heartbeat means that a peer has announced everything it had when it learned of an epoch.
@@ -62,6 +63,15 @@ type heartbeat struct {
 	scanning  bool   // its index lacks changes that it still reads, or withholds
 	indexLost bool   // of one of its folders
 	unlisted  string // the ID of one of its folders that this node does not have
+}
+
+// recentEpoch returns the epoch of a heartbeat, or zero if it is nil or over a minute old. After a
+// revert of the voters, a peer that has left may have known a later epoch than the active node's.
+func (h *heartbeat) recentEpoch() cluster.Epoch {
+	if h == nil || time.Since(h.at) > time.Minute {
+		return 0
+	}
+	return h.epoch
 }
 
 func newNetwork(ctx context.Context, e *Engine) *network {

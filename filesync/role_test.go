@@ -281,3 +281,63 @@ func TestAThawedNodeReplacesNoFileOfItsSuccessor(t *testing.T) {
 		t.Errorf("b has %v; want its own files, and two conflict copies", b.contents())
 	}
 }
+
+// staleActive starts a, which stays the active node of epoch 1 in its own view, and b.
+func staleActive(st *store, a, b *testNode) (own *store, isActive func() bool) {
+	st.activate("a", 1)
+	own = newStore()
+	own.view = st.view
+	a.store = own
+	a.opts.Term = func() cluster.Term { return cluster.Term{ID: "1", Epoch: 1, Serving: true} }
+	a.run()
+	b.run()
+	isActive = func() (active bool) {
+		a.engine.folders[0].with(func(r *replica.Replica) { active = r.IsActive() })
+		return active
+	}
+	eventually(a.t, "a is active", isActive)
+	return own, isActive
+}
+
+// One folder's files flow although another folder is not ready on the successor.
+func TestAThawedNodeLearnsTheEpochFromAnyFolder(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	a.opts.Folders = append(a.opts.Folders, Folder{ID: "other", Name: "/other", Path: a.opts.Folders[0].Path + "2"})
+	_, isActive := staleActive(st, a, b)
+	st.activate("b", 2)
+	eventually(t, "a stops deciding", func() bool { return !isActive() })
+}
+
+// A scan reads the term first. The view of the new epoch may arrive before it judges the changes.
+func TestALaterViewDoesNotHideTheSuccessor(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	own, isActive := staleActive(st, a, b)
+	st.activate("b", 2)
+	eventually(t, "a stops deciding", func() bool { return !isActive() })
+	term := a.engine.opts.Term()
+	own.activate("b", 2)
+	eventually(t, "a sees the new epoch", func() bool { return a.engine.role.get().epoch == 2 })
+	if !a.engine.hasSuccessor(term) {
+		t.Error("the writes of a's term count as those of the active node again")
+	}
+}
+
+// The voters were reverted. b still knew a later epoch, and was then shut down for good.
+func TestAnOldHeartbeatDoesNotEndTheRoleForGood(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	_, isActive := staleActive(st, a, b)
+	st.activate("b", 9)
+	eventually(t, "a stops deciding", func() bool { return !isActive() })
+	b.stop()
+	p := a.engine.network.all()["b"]
+	eventually(t, "b is gone", func() bool { return p.link.Load() == nil })
+	eventually(t, "a decides again", func() bool {
+		old := *p.latest.Load()
+		old.at = old.at.Add(-time.Hour)
+		p.latest.Store(&old)
+		return isActive()
+	})
+}

@@ -70,7 +70,16 @@ func servingUntilReplaced(read func() cluster.Term, isReplacedAfter func(cluster
 // A node that was frozen can hear that, and get its successor's files, before it hears from Consul.
 // This must not end the term; see servingUntilReplaced.
 func (e *Engine) hasSuccessor(term cluster.Term) bool {
-	return e.network.knowsEpochAfter(max(term.Epoch, e.role.get().epoch))
+	role := e.role.get()
+	if term.ID != "" && role.epoch > term.Epoch && role.active != e.opts.Name {
+		return true // the view has arrived since the caller read the term
+	}
+	for _, p := range e.network.all() {
+		if !p.runner && p.latest.Load().recentEpoch() > max(term.Epoch, role.epoch) {
+			return true
+		}
+	}
+	return false
 }
 
 // phaseOfWrites is the phase of the term, but counts the writes of a replaced node as late.
