@@ -115,6 +115,73 @@ func TestRepeatedChangeIsWrittenOnce(t *testing.T) {
 	}
 }
 
+// hangSession runs a statement in a session that then ignores its termination, as a dblink to a
+// silent host does.
+func hangSession(t *testing.T, n *node, statement string) {
+	t.Helper()
+	ctx := ctxOf(t)
+	c, err := pgx.Connect(ctx, n.DSN())
+	must(t, err)
+	_, err = c.Exec(ctx, statement)
+	must(t, err)
+	session, err := os.FindProcess(int(c.PgConn().PID()))
+	must(t, err)
+	must(t, session.Signal(syscall.SIGSTOP))
+	t.Cleanup(func() {
+		_ = session.Kill()
+		c.Close(context.Background())
+	})
+}
+
+// Such a standby cannot reconnect, and in sync_mode strict the winner of an election waits for it.
+func TestHungSessionDoesNotBlockReplayForEver(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	b.sql(t, "alter system set max_standby_streaming_delay = -1")
+	b.sql(t, "select pg_reload_conf()")
+	a.sql(t, "create table notes (n int)")
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the table", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	hangSession(t, b, "begin; select from notes")
+	a.sql(t, "drop table notes")
+	waitFor(t, "replay waits for the session", func() bool { return b.Monitor.Observe(ctx).ReplayConflict })
+	at, err := b.Replication.Detach(ctx)
+	must(t, err)
+	must(t, b.Replication.Follow(ctx, a.upstream()))
+
+	pgrepl.SetExitTimeout(b.Replication, time.Hour)
+	for range 2 {
+		must(t, b.Replication.UnblockReplay(ctx, false))
+	}
+	pgrepl.SetExitTimeout(b.Replication, 0)
+	if err := b.Replication.UnblockReplay(ctx, false); !errors.Is(err, pgrepl.ErrNotRunning) {
+		t.Fatalf("got %v, want a killed server", err)
+	}
+	b.Kill(t)
+	b.boot(t)
+	waitFor(t, "the standby streams", func() bool {
+		o := b.Monitor.Observe(ctx)
+		return o.Streaming() && o.Position.LSN >= at.LSN
+	})
+}
+
+// A fast shutdown waits for all sessions, and handler-runner starts only a server that has stopped.
+func TestHungSessionDoesNotBlockARestart(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	hangSession(t, b, "select")
+	_, err := b.Replication.Detach(ctx)
+	must(t, err)
+	must(t, b.Replication.SkipTimelines(ctx, 1)) // as an aborted promotion has
+	pgrepl.SetExitTimeout(b.Replication, 100*time.Millisecond)
+	if err := b.Replication.Follow(ctx, a.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
+		t.Fatalf("got %v, want a stopped server", err)
+	}
+	b.Kill(t)
+}
+
 // The probe writes only beside the data directory.
 func TestPreflightRefusesWALElsewhere(t *testing.T) {
 	t.Parallel()

@@ -17,6 +17,9 @@ func StartPrivate(ctx context.Context, s *Server) (end func() error, err error) 
 // LogInEvery shortens the interval of a monitor's test logins.
 func LogInEvery(m *Monitor, d time.Duration) { m.logins.interval = d }
 
+// SetExitTimeout shortens the time that a standby waits for a session to exit.
+func SetExitTimeout(r *Replication, d time.Duration) { r.exitTimeout = d }
+
 // Generation returns how often the dynamic configuration was written.
 func Generation(s *Server) (int, error) {
 	d, err := s.Access.settings.readDynamic()

@@ -317,7 +317,8 @@ func assemble(c Config, user *systemUser) *Server {
 	s.Access = &Access{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
 	s.Monitor = &Monitor{LoginsWait: s.Data.LoginsWait, cfg: cfg, sessions: s.sessions, data: s.Data, access: s.Access,
 		logins: loginWatch{interval: loginInterval}}
-	s.Replication = &Replication{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings}
+	s.Replication = &Replication{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, settings: s.Settings,
+		exitTimeout: defaultExitTimeout}
 	s.Copier = &Copier{cfg: cfg, user: user, data: s.Data, settings: s.Settings}
 	s.Divergence = &Divergence{cfg: cfg, user: user, sessions: s.sessions, data: s.Data, access: s.Access}
 	s.Backups = &Backups{cfg: cfg, sessions: s.sessions}

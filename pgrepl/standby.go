@@ -23,9 +23,18 @@ type Replication struct {
 	data     *DataDir
 	settings *Settings
 
+	exitTimeout time.Duration // defaultExitTimeout, except in tests
+
 	waitedForNobody atomic.Bool              // the quorum was empty before an unfinished SetQuorum
 	followed        atomic.Pointer[Upstream] // by the last Follow of this process
+
+	// terminated has the sessions that UnblockReplay found last, and when it first terminated each.
+	terminated atomic.Pointer[map[string]time.Time]
 }
+
+// defaultExitTimeout is how long a standby waits for a session to exit. Some ignore their
+// termination for any time, such as a dblink to a silent host. Only a kill of the server ends them.
+const defaultExitTimeout = 10 * time.Second
 
 func timelineOf(hex string) wal.Timeline {
 	n, _ := strconv.ParseUint(hex, 16, 32)
@@ -246,7 +255,9 @@ const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote
 const replayConflictSQL = `exists (select from pg_stat_activity where backend_type = 'startup'
 	and (wait_event like 'RecoveryConflict%' or wait_event = 'ProcSignalBarrier' or wait_event_type in ('BufferPin', 'Lock')))`
 
-const blockedSQL = `select count(pg_terminate_backend(pid)) ` + clients + ` and ` + replayConflictSQL
+// blockedSQL terminates sessions, and names each in a way that a reused PID does not repeat.
+const blockedSQL = `select array_agg(concat(pid, ' ', backend_start)), count(pg_terminate_backend(pid)) ` +
+	clients + ` and ` + replayConflictSQL
 
 // resumeSQL does nothing on a primary, where both functions would fail.
 const resumeSQL = `select count(pg_wal_replay_resume()) where case when pg_is_in_recovery() then pg_is_wal_replay_paused() end`
@@ -256,14 +267,22 @@ const resumeSQL = `select count(pg_wal_replay_resume()) where case when pg_is_in
 //
 // A standby needs this in order to stream again. PostgreSQL starts a WAL receiver, or moves it to a
 // new timeline, only when replay has run out of WAL.
+//
+// If a session has outlived its termination by exitTimeout, UnblockReplay kills the server, and the
+// error wraps ErrNotRunning.
 func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error) {
 	defer wrap(&err, "unblock replay")
 	var n int
-	if err := r.sessions.row(ctx, blockedSQL, nil, &n); err != nil {
+	var sessions []string
+	if err := r.sessions.row(ctx, blockedSQL, nil, &sessions, &n); err != nil {
 		return err
 	}
 	if n > 0 {
 		r.cfg.Logger.Warn("terminated client sessions, because a query blocked replay", "sessions", n)
+		if r.recordTerminated(sessions) > r.exitTimeout {
+			r.cfg.Logger.Warn("killing PostgreSQL, because replay is blocked and a terminated session does not exit")
+			return cmp.Or(killServerIn(ctx, r.cfg.DataDir), fmt.Errorf("%w: it was killed, because a session did not exit", ErrNotRunning))
+		}
 	}
 	if !resume {
 		return nil
@@ -273,6 +292,18 @@ func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error
 		r.cfg.Logger.Warn("resumed the paused replay, because a failover waits for this standby")
 	}
 	return err
+}
+
+// recordTerminated returns how long the oldest of the sessions has outlived its termination.
+func (r *Replication) recordTerminated(sessions []string) (longest time.Duration) {
+	now, since := time.Now(), map[string]time.Time{}
+	earlier := *cmp.Or(r.terminated.Load(), &since)
+	for _, s := range sessions {
+		since[s] = cmp.Or(earlier[s], now)
+		longest = max(longest, now.Sub(since[s]))
+	}
+	r.terminated.Store(&since)
+	return longest
 }
 
 // Checkpoint takes an immediate checkpoint. After a promotion it writes the new timeline to

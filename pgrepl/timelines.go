@@ -1,6 +1,7 @@
 package pgrepl
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -234,18 +234,11 @@ func (r *Replication) forget(ctx context.Context, files []string) error {
 	return r.shutDown(ctx, "it may target the timeline of an aborted promotion")
 }
 
-// shutDown stops the server with a fast shutdown. The error then wraps ErrNotRunning.
+// shutDown stops the server with a fast shutdown, and kills it after exitTimeout. The error then
+// wraps ErrNotRunning.
 func (r *Replication) shutDown(ctx context.Context, reason string) error {
-	pid := r.data.postmaster()
-	if pid == 0 {
-		return ErrNotRunning
-	}
-	if err := syscall.Kill(pid, syscall.SIGINT); err != nil && !errors.Is(err, syscall.ESRCH) {
-		return fmt.Errorf("stop postmaster %d: %w", pid, err)
-	}
-	err := wait.Until(ctx, pollInterval, func() (bool, error) { return r.data.postmaster() != pid, nil })
-	if err != nil {
-		return fmt.Errorf("stop postmaster %d: %w", pid, err)
+	if pid, err := r.data.StopServer(ctx, r.exitTimeout); err != nil || pid == 0 {
+		return cmp.Or(err, ErrNotRunning)
 	}
 	return fmt.Errorf("%w: it was stopped, because %s", ErrNotRunning, reason)
 }
