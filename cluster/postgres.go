@@ -81,10 +81,11 @@ func (db Database) RestartReason() string {
 	return ""
 }
 
-// ReplayPreventsStreaming reports whether a query or an operator's pause keeps a standby from
-// streaming. PostgreSQL asks its upstream for WAL only when it has replayed what it has.
+// ReplayPreventsStreaming reports whether replay keeps a standby from streaming. PostgreSQL asks
+// its upstream for WAL only when it has replayed what it has. A query that blocks replay for longer
+// than max_standby_streaming_delay shows only as lag.
 func (db Database) ReplayPreventsStreaming() bool {
-	return db.ReplayBlocked && !db.Streaming && db.LowLimit == ""
+	return (db.ReplayBlocked || db.Lag > 0) && !db.Streaming && db.LowLimit == ""
 }
 
 // Downstream is a standby that streams from this node.

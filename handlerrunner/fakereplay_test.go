@@ -18,6 +18,7 @@ type replay struct {
 	replayBegan time.Time
 	unreplayed  int64 // bytes that it reports as lag, while it keeps streaming
 	conflict    bool  // a query blocks replay
+	overdue     bool  // for longer than max_standby_streaming_delay, so that no observation shows it
 	paused      bool  // an operator has paused replay
 	lowLimit    bool  // max_connections is configured lower than on the primary
 	needsStart  bool  // replay has paused for that reason
@@ -94,7 +95,10 @@ func (p *fakePG) observeReplay(db *cluster.Database) {
 	if p.hungAt > 0 {
 		db.Replayed, db.Lag = p.hungAt, int64(p.lsn()-p.hungAt)
 	}
-	db.ReplayBlocked = p.conflict || p.paused || p.needsStart
+	db.ReplayBlocked = p.conflict && !p.overdue || p.paused || p.needsStart
+	if p.conflict && p.overdue {
+		db.Lag = recordSize
+	}
 	if p.needsStart {
 		db.LowLimit = "max_connections"
 	}

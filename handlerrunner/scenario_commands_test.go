@@ -245,6 +245,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"raise-limit":      func(w *world, _ *host, _ []string) error { w.raiseLimit(); return nil },
 	"upgrade-postgres": func(_ *world, h *host, _ []string) error { h.pg.upgraded = true; return nil },
 	"block-replay":     func(_ *world, h *host, _ []string) error { h.pg.conflict = true; return nil },
+	"hang-session":     func(_ *world, h *host, _ []string) error { h.pg.conflict, h.pg.overdue = true, true; return nil },
 	"pause-replay":     func(_ *world, h *host, _ []string) error { h.pg.paused = true; return nil },
 	"hang-replay":      func(_ *world, h *host, _ []string) error { h.pg.hungAt = h.pg.lsn(); return nil },
 	"tear-segment":     func(_ *world, h *host, _ []string) error { h.pg.tornRecord, h.pg.tornSegment = true, true; return nil },

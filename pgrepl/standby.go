@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -255,9 +256,21 @@ const promoteSQL = `select case when pg_is_in_recovery() then (select pg_promote
 const replayConflictSQL = `exists (select from pg_stat_activity where backend_type = 'startup'
 	and (wait_event like 'RecoveryConflict%' or wait_event = 'ProcSignalBarrier' or wait_event_type in ('BufferPin', 'Lock')))`
 
-// blockedSQL terminates sessions, and names each in a way that a reused PID does not repeat.
+// replayWaits reports whether the title of the startup process shows a conflict with a session.
+// After max_standby_streaming_delay, that process keeps canceling the session without a wait event.
+func (d *DataDir) replayWaits() bool {
+	for _, title := range d.children() {
+		if strings.HasSuffix(title, " waiting") && startupTitle.MatchString(title) {
+			return true
+		}
+	}
+	return false
+}
+
+// blockedSQL terminates sessions, and names each in a way that a reused PID does not repeat. $1 is
+// replayWaits.
 const blockedSQL = `select array_agg(concat(pid, ' ', backend_start)), count(pg_terminate_backend(pid)) ` +
-	clients + ` and ` + replayConflictSQL
+	clients + ` and ($1 or ` + replayConflictSQL + `)`
 
 // resumeSQL does nothing on a primary, where both functions would fail.
 const resumeSQL = `select count(pg_wal_replay_resume()) where case when pg_is_in_recovery() then pg_is_wal_replay_paused() end`
@@ -274,7 +287,7 @@ func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error
 	defer wrap(&err, "unblock replay")
 	var n int
 	var sessions []string
-	if err := r.sessions.row(ctx, blockedSQL, nil, &sessions, &n); err != nil {
+	if err := r.sessions.row(ctx, blockedSQL, []any{r.data.replayWaits()}, &sessions, &n); err != nil {
 		return err
 	}
 	if n > 0 {
