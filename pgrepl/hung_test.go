@@ -169,6 +169,30 @@ func TestHungSessionDoesNotBlockReplayForEver(t *testing.T) {
 	})
 }
 
+// A session that hangs without blocking replay is no reason to kill the server at a later conflict.
+func TestHungSessionIsHarmlessWhileReplayAdvances(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	b.sql(t, "alter system set max_standby_streaming_delay = -1")
+	b.sql(t, "select pg_reload_conf()")
+	hangSession(t, b, "select")
+	pgrepl.SetExitTimeout(b.Replication, 0)
+	for _, table := range []string{"notes", "tags"} {
+		a.sql(t, "create table "+table+" (n int)")
+		end := a.Monitor.Observe(ctx).Position.LSN
+		waitFor(t, "the standby has the table", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+		c, err := pgx.Connect(ctx, b.DSN())
+		must(t, err)
+		defer c.Close(ctx)
+		_, err = c.Exec(ctx, "begin; select from "+table)
+		must(t, err)
+		a.sql(t, "drop table "+table)
+		waitFor(t, "replay waits for the session", func() bool { return b.Monitor.Observe(ctx).ReplayConflict })
+		must(t, b.Replication.UnblockReplay(ctx, false))
+	}
+}
+
 // A fast shutdown waits for all sessions, and handler-runner starts only a server that has stopped.
 func TestHungSessionDoesNotBlockARestart(t *testing.T) {
 	t.Parallel()

@@ -267,10 +267,11 @@ func (d *DataDir) replayWaits() bool {
 	return false
 }
 
-// blockedSQL terminates sessions, and names each in a way that a reused PID does not repeat. $1 is
+// blockedSQL terminates sessions, and names each in a way that a reused PID does not repeat. The
+// names change when replay advances: a session that hangs need not be the one that blocks it. $1 is
 // replayWaits.
-const blockedSQL = `select array_agg(concat(pid, ' ', backend_start)), count(pg_terminate_backend(pid)) ` +
-	clients + ` and ($1 or ` + replayConflictSQL + `)`
+const blockedSQL = `select array_agg(concat_ws(' ', pid, backend_start, pg_last_wal_replay_lsn())),
+	count(pg_terminate_backend(pid)) ` + clients + ` and ($1 or ` + replayConflictSQL + `)`
 
 // resumeSQL does nothing on a primary, where both functions would fail.
 const resumeSQL = `select count(pg_wal_replay_resume()) where case when pg_is_in_recovery() then pg_is_wal_replay_paused() end`
@@ -281,8 +282,8 @@ const resumeSQL = `select count(pg_wal_replay_resume()) where case when pg_is_in
 // A standby needs this in order to stream again. PostgreSQL starts a WAL receiver, or moves it to a
 // new timeline, only when replay has run out of WAL.
 //
-// If a session has outlived its termination by exitTimeout, UnblockReplay kills the server, and the
-// error wraps ErrNotRunning.
+// If a session has outlived its termination by exitTimeout, and replay has not advanced meanwhile,
+// UnblockReplay kills the server. The error then wraps ErrNotRunning.
 func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error) {
 	defer wrap(&err, "unblock replay")
 	var n int
