@@ -291,6 +291,9 @@ func (j *job) finish(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
+	if view, err := j.view(ctx); err == nil && view.Maintenance() != nil {
+		j.Show.Note("warning: " + view.Maintenance().String() + ", so the restore does not start those units; run 'understudy cluster maintenance off'")
+	}
 	if _, err := backup.Request(ctx, j.Registry, backups.Files, backups.Database); err != nil {
 		j.Show.Note("warning: " + err.Error())
 	}

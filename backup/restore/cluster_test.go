@@ -250,3 +250,17 @@ func TestRestoreWaitsUntilASuccessorHasTheFiles(t *testing.T) {
 		}
 	}
 }
+
+// An operator goes back after a failed upgrade of the application, and maintenance is still on.
+func TestRestoreSaysThatMaintenanceKeepsUnitsStopped(t *testing.T) {
+	t.Parallel()
+	ctx, h := t.Context(), newStandby(t, "127.71.14.44")
+	h.AddEvent = func(context.Context, string) error { return nil }
+	for _, m := range []*cluster.Maintenance{nil, {By: "b"}} {
+		must(t, h.Registry.Store.UpdateMaintenance(ctx, func(*cluster.Maintenance) *cluster.Maintenance { return m }))
+		must(t, (&job{Host: h}).finish(ctx))
+		if said := h.Show.(*notes).text; strings.Contains(said, "maintenance off") != (m != nil) {
+			t.Errorf("%s, and the restore says %q", m, said)
+		}
+	}
+}
