@@ -115,24 +115,6 @@ func TestRepeatedChangeIsWrittenOnce(t *testing.T) {
 	}
 }
 
-// hangSession runs a statement in a session that then ignores its termination, as a dblink to a
-// silent host does.
-func hangSession(t *testing.T, n *node, statement string) {
-	t.Helper()
-	ctx := ctxOf(t)
-	c, err := pgx.Connect(ctx, n.DSN())
-	must(t, err)
-	_, err = c.Exec(ctx, statement)
-	must(t, err)
-	session, err := os.FindProcess(int(c.PgConn().PID()))
-	must(t, err)
-	must(t, session.Signal(syscall.SIGSTOP))
-	t.Cleanup(func() {
-		_ = session.Kill()
-		c.Close(context.Background())
-	})
-}
-
 // Such a standby cannot reconnect, and in sync_mode strict the winner of an election waits for it.
 // Here max_standby_streaming_delay is over, so replay shows no wait event.
 func TestHungSessionDoesNotBlockReplayForEver(t *testing.T) {
@@ -144,7 +126,7 @@ func TestHungSessionDoesNotBlockReplayForEver(t *testing.T) {
 	a.sql(t, "create table notes (n int)")
 	end := a.Monitor.Observe(ctx).Position.LSN
 	waitFor(t, "the standby has the table", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
-	hangSession(t, b, "begin; select from notes")
+	pgtest.HangSession(t, b.DSN(), "begin; select from notes")
 	a.sql(t, "drop table notes")
 	waitFor(t, "replay waits for the session", func() bool {
 		return b.query(t, "select count(*)::text from pg_locks where not granted") == "1"
@@ -176,7 +158,7 @@ func TestHungSessionIsHarmlessWhileReplayAdvances(t *testing.T) {
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
 	b.sql(t, "alter system set max_standby_streaming_delay = -1")
 	b.sql(t, "select pg_reload_conf()")
-	hangSession(t, b, "select")
+	pgtest.HangSession(t, b.DSN(), "select")
 	pgrepl.SetExitTimeout(b.Replication, 0)
 	for _, table := range []string{"notes", "tags"} {
 		a.sql(t, "create table "+table+" (n int)")
@@ -198,7 +180,7 @@ func TestHungSessionDoesNotBlockARestart(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
-	hangSession(t, b, "select")
+	pgtest.HangSession(t, b.DSN(), "select")
 	_, err := b.Replication.Detach(ctx)
 	must(t, err)
 	must(t, b.Replication.SkipTimelines(ctx, 1)) // as an aborted promotion has
@@ -206,6 +188,21 @@ func TestHungSessionDoesNotBlockARestart(t *testing.T) {
 	if err := b.Replication.Follow(ctx, a.upstream()); !errors.Is(err, pgrepl.ErrNotRunning) {
 		t.Fatalf("got %v, want a stopped server", err)
 	}
+	b.Kill(t)
+}
+
+// An election waits only briefly for a node's answer. The kill must follow even so.
+func TestHungSessionDoesNotOutlastAnAbandonedRestart(t *testing.T) {
+	t.Parallel()
+	_, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	pgtest.HangSession(t, b.DSN(), "select")
+	pgrepl.SetExitTimeout(b.Replication, 100*time.Millisecond)
+	gone, cancel := context.WithCancel(ctxOf(t))
+	cancel()
+	if err := pgrepl.ShutDown(gone, b.Replication); !errors.Is(err, context.Canceled) {
+		t.Fatalf("got %v, want the caller's cancellation", err)
+	}
+	waitFor(t, "the server has ended", func() bool { return b.Data.ServerPID() == 0 })
 	b.Kill(t)
 }
 

@@ -20,6 +20,9 @@ func LogInEvery(m *Monitor, d time.Duration) { m.logins.interval = d }
 // SetExitTimeout shortens the time that a standby waits for a session to exit.
 func SetExitTimeout(r *Replication, d time.Duration) { r.exitTimeout = d }
 
+// ShutDown stops a standby for a restart.
+func ShutDown(ctx context.Context, r *Replication) error { return r.shutDown(ctx, "a test asked") }
+
 // Generation returns how often the dynamic configuration was written.
 func Generation(s *Server) (int, error) {
 	d, err := s.Access.settings.readDynamic()

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -235,13 +236,28 @@ func (r *Replication) forget(ctx context.Context, files []string) error {
 }
 
 // shutDown stops the server with a fast shutdown, and kills it after exitTimeout. The error then
-// wraps ErrNotRunning.
+// wraps ErrNotRunning. If ctx ends first, as an election's does, the kill still follows.
 func (r *Replication) shutDown(ctx context.Context, reason string) error {
-	if pid, err := r.data.StopServer(ctx, r.exitTimeout); err != nil || pid == 0 {
-		return cmp.Or(err, ErrNotRunning)
+	stop, cancel := context.WithTimeout(context.WithoutCancel(ctx), r.exitTimeout+killTimeout)
+	result := make(chan error, 1)
+	go func() {
+		defer cancel()
+		if pid, err := r.data.StopServer(stop, r.exitTimeout); err != nil || pid == 0 {
+			result <- cmp.Or(err, ErrNotRunning)
+			return
+		}
+		result <- fmt.Errorf("%w: it was stopped, because %s", ErrNotRunning, reason)
+	}()
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("wait for the shutdown: %w", ctx.Err())
 	}
-	return fmt.Errorf("%w: it was stopped, because %s", ErrNotRunning, reason)
 }
+
+// killTimeout is how long shutDown waits for killed processes to exit.
+const killTimeout = 10 * time.Second
 
 // unreachedHistories returns the history files above the standby's own timeline. Only a running,
 // detached standby knows that timeline. For any other, it returns only the unused placeholders. So

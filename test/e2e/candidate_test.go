@@ -45,7 +45,8 @@ func (g *testCluster) slowPromotion(t *testing.T, node string) (begun func() boo
 func candidateDies(t *testing.T, g *testCluster) { g.killCandidate(t, false) }
 
 // candidateDiesWhileSending kills the elected node when the others have a part of its timeline's
-// first segment. They must continue without that node.
+// first segment. They must continue without that node. For that they restart PostgreSQL, although a
+// session hangs on the standby.
 func candidateDiesWhileSending(t *testing.T, g *testCluster) { g.killCandidate(t, true) }
 
 func (g *testCluster) killCandidate(t *testing.T, whileSending bool) {
@@ -72,6 +73,9 @@ func (g *testCluster) killCandidate(t *testing.T, whileSending bool) {
 		if whileSending {
 			for _, node := range others {
 				pgtest.ReceivePartialFork(t, g.node(t, candidate).Postgres.DataDir, g.node(t, node).Postgres.DataDir, pgtest.Halfway)
+				if node != before.Active {
+					pgtest.HangSession(t, g.node(t, node).Postgres.DSN+"?sslmode=disable", "select")
+				}
 			}
 		}
 		g.mustDev(t, "kill", candidate)
