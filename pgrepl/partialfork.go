@@ -25,7 +25,7 @@ func (r *Replication) PrepareStart(ctx context.Context) error {
 }
 
 // stopForPartialForks stops a detached standby that has a partial fork, and removes it. The error
-// then wraps ErrNotRunning. If the stop outlasts ctx, PrepareStart removes the file.
+// then wraps ErrNotRunning. If the stop outlasts ctx, PrepareStart or the next Detach removes it.
 //
 // reached is the standby's timeline, or zero. The history files after it must stay, because the
 // hole may be what keeps replay from them.

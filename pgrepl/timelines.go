@@ -1,7 +1,6 @@
 package pgrepl
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -242,11 +241,15 @@ func (r *Replication) shutDown(ctx context.Context, reason string) error {
 	result := make(chan error, 1)
 	go func() {
 		defer cancel()
-		if pid, err := r.data.StopServer(stop, r.exitTimeout); err != nil || pid == 0 {
-			result <- cmp.Or(err, ErrNotRunning)
-			return
+		switch pid, err := r.data.StopServer(stop, r.exitTimeout); {
+		case err != nil:
+			r.cfg.Logger.Warn("could not stop PostgreSQL", "error", err) // the caller may be gone
+			result <- err
+		case pid == 0:
+			result <- ErrNotRunning
+		default:
+			result <- fmt.Errorf("%w: it was stopped, because %s", ErrNotRunning, reason)
 		}
-		result <- fmt.Errorf("%w: it was stopped, because %s", ErrNotRunning, reason)
 	}()
 	select {
 	case err := <-result:

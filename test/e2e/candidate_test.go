@@ -72,10 +72,10 @@ func (g *testCluster) killCandidate(t *testing.T, whileSending bool) {
 		others := slices.DeleteFunc(append(before.Standbys(), before.Active), func(n string) bool { return n == candidate })
 		if whileSending {
 			for _, node := range others {
-				pgtest.ReceivePartialFork(t, g.node(t, candidate).Postgres.DataDir, g.node(t, node).Postgres.DataDir, pgtest.Halfway)
 				if node != before.Active {
 					pgtest.HangSession(t, g.node(t, node).Postgres.DSN+"?sslmode=disable", "select")
 				}
+				pgtest.ReceivePartialFork(t, g.node(t, candidate).Postgres.DataDir, g.node(t, node).Postgres.DataDir, pgtest.Halfway)
 			}
 		}
 		g.mustDev(t, "kill", candidate)
