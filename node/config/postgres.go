@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strconv"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
@@ -72,12 +74,27 @@ func databasePorts(root string) map[int]int {
 	ports := map[int]int{}
 	for version, file := range byVersion(filepath.Join(root, "/etc/postgresql"), "main/postgresql.conf") {
 		ports[version] = Defaults().Postgres.Port
-		text, _ := command.ReadRegular(file) // start and join run as root, and can read it
+		text, _ := readSettings(file) // start and join run as root, and can read it
 		for _, setting := range portSetting.FindAllSubmatch(text, -1) {
 			ports[version], _ = strconv.Atoi(string(setting[1]))
 		}
 	}
 	return ports
+}
+
+// readSettings reads a file that PostgreSQL's user can replace with a link. It opens no device:
+// that alone would start /dev/watchdog. Nor does it open an empty file, because /proc/kmsg looks
+// like one, and blocks its reader.
+func readSettings(file string) ([]byte, error) {
+	place, err := os.OpenFile(file, unix.O_PATH, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer place.Close()
+	if info, err := place.Stat(); err != nil || !info.Mode().IsRegular() || info.Size() == 0 {
+		return nil, err
+	}
+	return command.ReadRegular(fmt.Sprint("/proc/self/fd/", place.Fd()))
 }
 
 // InstalledPostgres returns the newest major version whose server Debian has installed, or the

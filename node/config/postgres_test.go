@@ -85,3 +85,15 @@ func TestDetectionReadsOnlyRegularFiles(t *testing.T) {
 		t.Fatal("the detection waits for a FIFO")
 	}
 }
+
+// Root runs the detection. A socket stands in for a device, because any attempt to open it fails.
+func TestDetectionOpensNoDevice(t *testing.T) {
+	dir := t.TempDir()
+	file, device := filepath.Join(dir, "postgresql.conf"), filepath.Join(dir, "device")
+	if err := errors.Join(syscall.Mknod(device, syscall.S_IFSOCK|0o600, 0), os.Symlink(device, file)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := readSettings(file); err != nil {
+		t.Errorf("the detection tries to open what the link leads to: %v", err)
+	}
+}
