@@ -139,5 +139,38 @@ func (l *Ledger) close(now time.Time) {
 		open.Closed = true
 	}
 	l.Outbox = slices.DeleteFunc(l.Outbox, func(i Incident) bool { return now.Sub(i.At) > maxAge || i.Closed && len(i.Pending) == 0 })
-	l.Outbox = l.Outbox[max(0, len(l.Outbox)-maxIncidents):]
+	for len(l.Outbox) > maxIncidents {
+		i := l.mostRepeated()
+		l.Outbox = slices.Delete(l.Outbox, i, i+1)
+	}
+}
+
+// mostRepeated returns the index of the incident to drop: the oldest of those whose rarest notice
+// is the most frequent. So a node that keeps raising alarms does not displace other incidents. It
+// looks only at the older half, because a channel that works may not have sent the newest.
+func (l *Ledger) mostRepeated() (index int) {
+	counts := map[string]int{}
+	for _, i := range l.Outbox {
+		for _, key := range i.keys() {
+			counts[key]++
+		}
+	}
+	most := 0
+	for at, i := range l.Outbox[:len(l.Outbox)/2] {
+		if rarest := slices.MinFunc(i.keys(), func(a, b string) int { return counts[a] - counts[b] }); counts[rarest] > most {
+			index, most = at, counts[rarest]
+		}
+	}
+	return index
+}
+
+// keys returns the keys of the incident's notices. All reminders share one.
+func (i Incident) keys() (keys []string) {
+	if len(i.Notices) == 0 {
+		return []string{"reminder"}
+	}
+	for _, n := range i.Notices {
+		keys = append(keys, n.key())
+	}
+	return keys
 }

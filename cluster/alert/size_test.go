@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/health"
 )
 
 // failLongChecks makes 100 checks fail. JSON needs six bytes for most characters of their names.
@@ -61,4 +62,31 @@ func TestCausesBeyondTheLimitAreNotSentAgain(t *testing.T) {
 		expect(t, w.run(20*time.Second), RaiseAlarm)
 	}
 	expect(t, w.run(20*time.Second))
+}
+
+// Each new cause is a new message, and the channel sends them more slowly than they come.
+func TestOneNodeCannotDisplaceAFailoverFromASlowChannel(t *testing.T) {
+	w, seconds := newWorld(), 0
+	w.change = func(s *health.Snapshot) {
+		r := health.Node{Node: cluster.Node{Name: "r", Kind: cluster.Runner}, Online: true}
+		r.Report.Vitals.KeptWrites = []string{fmt.Sprint(seconds)}
+		s.Nodes, s.View.Nodes["r"] = append(s.Nodes, r), r.Node
+	}
+	var sent []Message
+	for ; seconds < 600; seconds++ {
+		if seconds == 302 || seconds == 314 || seconds == 326 {
+			w.epoch++
+		}
+		w.step()
+		if i, ok := w.ledger.Next("mail"); ok && seconds%10 == 0 {
+			sent = append(sent, w.ledger.Message(i, w.snapshot(), nil))
+			w.ledger.Sent(i.ID, "mail")
+		}
+	}
+	withoutFailover := func(m Message) bool {
+		return !slices.ContainsFunc(m.Events, func(n Notice) bool { return n.Name == Failover })
+	}
+	if n := len(slices.DeleteFunc(append(sent, w.run(time.Second)...), withoutFailover)); n != 3 {
+		t.Errorf("%d of 3 failovers were sent", n)
+	}
 }
