@@ -81,3 +81,21 @@ func TestARecipientWithALimitGetsABriefReminder(t *testing.T) {
 		t.Errorf("the other recipient lacks the full text:\n%s", text)
 	}
 }
+
+// An alarm can quote any file name or output, and a firewall in front of the webhook judges that.
+func TestAMessageThatAFirewallBlocksArrivesInBrief(t *testing.T) {
+	for _, status := range []int{http.StatusForbidden, http.StatusNotAcceptable} {
+		web := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if body, _ := io.ReadAll(r.Body); strings.Contains(string(body), "${jndi:") {
+				w.WriteHeader(status)
+			}
+		}))
+		defer web.Close()
+		m := alert.Message{ID: "1", Events: []alert.Notice{{Name: alert.Failover}},
+			Alarms: []health.Alarm{{Kind: health.Files, Node: "beta", Text: "cannot read ${jndi:ldap://x}"}}}
+		c := All(config.Alerts{Webhooks: []config.Webhook{{URL: web.URL}}}, slog.New(slog.DiscardHandler))[0]
+		if err := c.Send(t.Context(), m); err != nil {
+			t.Error(err)
+		}
+	}
+}

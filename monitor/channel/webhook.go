@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"time"
 
@@ -27,6 +28,11 @@ var poster = &http.Client{
 	Timeout:       answerTimeout,
 	CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 }
+
+// refusals are the answers that a message's size or content can cause. A web application firewall
+// answers 403 or 406, and the application can choose the names that an alarm quotes.
+var refusals = []int{http.StatusBadRequest, http.StatusForbidden, http.StatusNotAcceptable,
+	http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity}
 
 func newTransport() *http.Transport {
 	t := http.DefaultTransport.(*http.Transport).Clone()
@@ -59,7 +65,7 @@ func (w webhook) send(ctx context.Context, m alert.Message) error {
 	}
 	defer response.Body.Close()
 	switch code := response.StatusCode; {
-	case code == http.StatusBadRequest, code == http.StatusRequestEntityTooLarge, code == http.StatusUnprocessableEntity:
+	case slices.Contains(refusals, code):
 		return fmt.Errorf("%w: the server answers %s", errRefused, response.Status)
 	case code/100 != 2:
 		return fmt.Errorf("the server answers %s", response.Status)
