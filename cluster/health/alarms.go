@@ -316,7 +316,9 @@ func (j *judge) database(n Node) {
 		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem).addCauses("settings")
 	}
 	// Only a standby's own files count: the settings of roles and databases are the active node's.
-	if fix := r.Settings.AsyncCommits; strings.HasPrefix(fix, "ALTER SYSTEM ") && n.Name != j.active && j.View.SyncMode() != cluster.Async {
+	// A runner or a witness must not choose a statement for a superuser.
+	isStandby := n.Kind.HasDatabase() && n.Name != j.active
+	if fix := r.Settings.AsyncCommits; strings.HasPrefix(fix, "ALTER SYSTEM ") && isStandby && j.View.SyncMode() != cluster.Async {
 		j.add(Config, n.Name, Warning, "Run that statement as a superuser.",
 			"after a failover to %s, commits would skip the standbys; prevent that there with: %s", n.Name, fix).addCauses("synchronous_commit")
 	}

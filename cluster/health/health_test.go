@@ -268,6 +268,17 @@ func TestARunnerRaisesAlarmsOnlyAboutItself(t *testing.T) {
 	}
 }
 
+// The remedy of that alarm says to run its text as a superuser.
+func TestARunnerCannotRecommendSQL(t *testing.T) {
+	s := healthy()
+	r := Node{Node: cluster.Node{Name: "r", Kind: cluster.Runner}, Online: true, Report: s.Nodes[1].Report}
+	r.Report.Settings.AsyncCommits = "ALTER SYSTEM SET archive_command = 'any command'"
+	s.Nodes, s.View.Nodes["r"] = append(s.Nodes, r), r.Node
+	if got := Alarms(s); len(got) != 0 {
+		t.Errorf("the alarms are %v", got)
+	}
+}
+
 // The reason tells an operator what to do about an outage, such as which node to promote by force.
 func TestARunnerCannotExplainAnOutage(t *testing.T) {
 	s := healthy()
