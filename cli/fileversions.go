@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
 	"time"
 
@@ -85,7 +86,7 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 	chosen := cluster.VersionsToRestore(all, path, at)
 	defer printSkipped(c.App.ErrWriter, path, cluster.SkippedLocalVersions(all, chosen, path, at))
 	if len(chosen) == 0 {
-		return fmt.Errorf("there is no such version of %s; see 'understudy files versions %[1]s'", printable(path))
+		return fmt.Errorf("there is no such version of %s; see '%s'", printable(path), versionsCommand(path))
 	}
 	p, files := newProgress(c), map[cluster.FilePath]bool{}
 	err = p.run("restore "+printable(path)+" on "+on.Name, func() error {
@@ -106,6 +107,18 @@ func restoreFiles(c *urfave.Context, m *member, args []string) error {
 	return err
 }
 
+// plainPath matches a path that means nothing else to a shell.
+var plainPath = regexp.MustCompile(`^[\w./-]+$`)
+
+// versionsCommand returns the command that lists the versions of a path. It leaves out an unusual
+// path, because the application chooses the names and root may paste the command.
+func versionsCommand(path cluster.FilePath) string {
+	if !plainPath.MatchString(string(path)) {
+		path = "PATH"
+	}
+	return "understudy files versions " + string(path)
+}
+
 // printSkipped names the local versions that a restore left out. Each may be a file's only copy.
 func printSkipped(w io.Writer, path cluster.FilePath, skipped []cluster.FileVersion) {
 	const maxLines = 10
@@ -117,7 +130,7 @@ func printSkipped(w io.Writer, path cluster.FilePath, skipped []cluster.FileVers
 		fmt.Fprintf(w, "  %s on %s\n", printable(v.ID), printable(v.Node))
 	}
 	if len(skipped) > maxLines {
-		fmt.Fprintf(w, "  ...; 'understudy files versions %s' marks them all with \"changed there\"\n", printable(path))
+		fmt.Fprintf(w, "  ...; '%s' marks them all with \"changed there\"\n", versionsCommand(path))
 	}
 	fmt.Fprintln(w, "If a file has only local versions, run 'understudy files restore FILE'. Otherwise copy the version\n"+
 		"from /var/lib/understudy/file-sync/versions/FOLDER on its node into the folder on the active node.\n"+

@@ -37,3 +37,12 @@ func TestRestoreNamesSkippedLocalVersions(t *testing.T) {
 		}
 	}
 }
+
+// The application chooses the names of directories, and root may paste the command into a shell.
+func TestANameAddsNoCommandToTheAdvice(t *testing.T) {
+	var text strings.Builder
+	printSkipped(&text, "/data/$(reboot)", make([]cluster.FileVersion, 11))
+	if got := text.String(); !strings.Contains(got, "understudy files versions") || strings.Contains(got, "$(reboot)") {
+		t.Errorf("got %q", got)
+	}
+}
