@@ -2,6 +2,7 @@
 package haproxy
 
 import (
+	"cmp"
 	"embed"
 	"encoding/base64"
 	"fmt"
@@ -75,6 +76,15 @@ func (c Config) render(name string) (string, error) {
 func (c Config) check() error {
 	if len(c.Nodes) == 0 {
 		return fmt.Errorf("the cluster has no managers")
+	}
+	// These come from files that every daemon can write, and root installs the result.
+	if c.Cluster != cluster.OneLine(c.Cluster) {
+		return fmt.Errorf("the cluster's ID %q is invalid", c.Cluster)
+	}
+	for _, n := range c.Nodes {
+		if err := cmp.Or(cluster.CheckName(n.Name), cluster.CheckAddress(n.Address)); err != nil {
+			return fmt.Errorf("the record of a manager is invalid: %w", err)
+		}
 	}
 	taken := map[int]bool{}
 	for _, l := range slices.Concat(c.Listens(), c.readOnly()) {

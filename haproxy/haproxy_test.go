@@ -364,6 +364,21 @@ func TestRefuses(t *testing.T) {
 	}
 }
 
+// On a node that is cut off, these come from a file that every daemon can write.
+func TestForgedRecordsAddNoLines(t *testing.T) {
+	const line = "\nprogram forged"
+	for _, c := range []haproxy.Config{
+		{Cluster: "c1" + line, Nodes: []cluster.Node{{Name: "alpha", Address: "10.0.0.1"}}},
+		{Nodes: []cluster.Node{{Name: "alpha" + line, Address: "10.0.0.1"}}},
+		{Nodes: []cluster.Node{{Name: "alpha", Address: "10.0.0.1" + line}}},
+	} {
+		c.Postgres = 5432
+		if text, _ := c.Full(); strings.Contains(text, line) {
+			t.Errorf("the configuration of %+v has the forged line", c)
+		}
+	}
+}
+
 func TestParsePort(t *testing.T) {
 	for text, want := range map[string]haproxy.Port{"80": {Bind: 80, Node: 80}, "80:8080": {Bind: 80, Node: 8080}, "65535:1": {Bind: 65535, Node: 1}} {
 		if got, err := haproxy.ParsePort(text); err != nil || got != want {
