@@ -74,7 +74,7 @@ func (h *Host) Logs(since, until time.Time) ([]string, error) {
 	}
 	written := map[string]time.Time{}
 	for _, file := range files {
-		if info, err := os.Stat(file); err == nil && !info.ModTime().Before(since) {
+		if info, err := os.Lstat(file); err == nil && info.Mode().IsRegular() && !info.ModTime().Before(since) {
 			written[file] = info.ModTime()
 		}
 	}
@@ -103,7 +103,8 @@ func LogTime(line string) (time.Time, bool) {
 }
 
 func eachLine(file string, do func(string)) error {
-	f, err := os.Open(file)
+	// Root reads it, and every daemon can still replace it with a link or a FIFO.
+	f, err := os.OpenFile(file, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
 	if err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"compress/gzip"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -51,6 +52,23 @@ func TestLogFollowsNoLink(t *testing.T) {
 	if _, err := os.Lstat(victim); err == nil {
 		t.Error("the link's target was created")
 	}
+}
+
+// Root reads the logs, and every daemon can put a link or a FIFO among them.
+func TestLogsSkipLinksAndFIFOs(t *testing.T) {
+	const own = "time=2020-01-01T12:00:00Z own"
+	h, secret := Host{Layout: config.Layout{Log: t.TempDir()}}, filepath.Join(t.TempDir(), "secret")
+	file := filepath.Join(h.Layout.Log, "cluster.log")
+	check := func(err error) {
+		t.Helper()
+		lines, readErr := h.Logs(time.Time{}, time.Now())
+		if err != nil || readErr != nil || len(lines) != 1 || lines[0] != own {
+			t.Fatalf("got %q, %v, %v", lines, err, readErr)
+		}
+	}
+	check(errors.Join(os.WriteFile(file, []byte(own), 0o600), os.WriteFile(secret, []byte("time=2020-01-01T12:00:00Z secret"), 0o600)))
+	check(os.Symlink(secret, file+".1"))
+	check(syscall.Mkfifo(file+".2", 0o600))
 }
 
 func TestLogCutsLongValues(t *testing.T) {
