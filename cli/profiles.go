@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,7 +57,8 @@ func loadProfiles() (profiles, error) {
 		return profiles{}, err
 	}
 	file := filepath.Join(dir, "understudy", "profiles.json")
-	p, err := statefile.Read[profiles](file)
+	target, _ := filepath.EvalSymlinks(file) // the user's own link; Read reports an error
+	p, err := statefile.Read[profiles](cmp.Or(target, file))
 	if errors.Is(err, fs.ErrNotExist) {
 		p, err = profiles{Clusters: map[string]*remote.Profile{}}, nil
 	}

@@ -27,9 +27,10 @@ func WriteMode(file string, v any, mode os.FileMode) error {
 }
 
 // Read returns the value that Write stored. The error wraps fs.ErrNotExist if the file is missing.
+// Like ReadWithoutLink, it refuses a link.
 func Read[T any](file string) (T, error) {
 	var v T
-	text, err := os.ReadFile(file)
+	text, err := ReadWithoutLink(file)
 	if err != nil {
 		return v, fmt.Errorf("read state: %w", err)
 	}
