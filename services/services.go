@@ -19,7 +19,6 @@ type State struct {
 	Sub     string      `json:"sub"`      // systemd's SubState; see the Sub constants
 	MainPID int         `json:"main_pid"` // 0 if there is no main process
 	Since   time.Time   `json:"since"`    // when the unit entered Sub, or started a daemon that has exited; zero if it never ran
-	Result  string      `json:"result"`   // systemd's Result: how the last run ended
 	Queued  bool        `json:"queued"`   // a job waits, such as a start that is ordered after another
 
 	// Restarts counts the automatic restarts. A start by hand may reset it.

@@ -284,7 +284,7 @@ func (s *Systemd) State(ctx context.Context, unit string) (State, error) {
 	}
 	if at, ok := s.deadAt.Load(unit); ok && time.Since(at.(time.Time)) < loadEvery {
 		if loaded, err := conn.ListUnitsByPatternsContext(ctx, nil, []string{unit}); err == nil && len(loaded) == 0 {
-			return State{Active: cluster.No, Sub: SubDead, Result: "success"}, nil
+			return State{Active: cluster.No, Sub: SubDead}, nil
 		}
 	}
 	s.deadAt.Delete(unit)
@@ -317,7 +317,6 @@ func stateOf(unit string, properties map[string]any) (State, error) {
 		s.Active = cluster.No
 	}
 	s.Sub, _ = properties["SubState"].(string)
-	s.Result, _ = properties["Result"].(string)
 	cgroup, _ := properties["ControlGroup"].(string) // systemd removes it once it is empty
 	s.Leftovers = s.Dead() && cgroup != ""
 	if pid, ok := properties["MainPID"].(uint32); ok {

@@ -50,9 +50,10 @@ func TestCallError(t *testing.T) {
 }
 
 func TestStateOf(t *testing.T) {
+	changed := time.Unix(1_700_000_000, 0)
 	healthy := func() map[string]any {
 		return map[string]any{
-			"LoadState": "loaded", "ActiveState": "active", "SubState": "running", "Result": "success",
+			"LoadState": "loaded", "ActiveState": "active", "SubState": "running",
 			"MainPID": uint32(42), "Job": []any{uint32(0), "/"}, "StateChangeTimestamp": uint64(1_700_000_000_000_000),
 		}
 	}
@@ -61,23 +62,30 @@ func TestStateOf(t *testing.T) {
 		want   State
 		err    error
 	}{
-		"running":      {nil, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
-		"failed":       {map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0), "Result": "signal"}, State{cluster.No, "failed", 0, time.Unix(1_700_000_000, 0), "signal", false, 0, false}, nil},
-		"auto-restart": {map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)}, State{cluster.No, "auto-restart", 0, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
-		"waits for another unit": {map[string]any{"ActiveState": "inactive", "SubState": "dead", "Job": []any{uint32(7), "/job/7"}},
-			State{cluster.No, "dead", 42, time.Unix(1_700_000_000, 0), "success", true, 0, false}, nil},
-		"left processes": {map[string]any{"ActiveState": "inactive", "SubState": "dead", "MainPID": uint32(0), "ControlGroup": "/a"},
-			State{cluster.No, "dead", 0, time.Unix(1_700_000_000, 0), "success", false, 0, true}, nil},
-		"has processes": {map[string]any{"ControlGroup": "/a"}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
-		"restarted":     {map[string]any{"NRestarts": uint32(3)}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 3, false}, nil},
-		"no unit file":  {map[string]any{"LoadState": "not-found", "ActiveState": "inactive"}, State{Active: cluster.No, Sub: "not-found"}, ErrUnknownUnit},
-		"file deleted":  {map[string]any{"LoadState": "not-found"}, State{cluster.Yes, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
-		"never ran":     {map[string]any{"StateChangeTimestamp": uint64(0)}, State{cluster.Yes, "running", 42, time.Time{}, "success", false, 0, false}, nil},
+		"running": {want: State{Active: cluster.Yes, Sub: "running", MainPID: 42, Since: changed}},
+		"failed": {change: map[string]any{"ActiveState": "failed", "SubState": "failed", "MainPID": uint32(0)},
+			want: State{Active: cluster.No, Sub: "failed", Since: changed}},
+		"auto-restart": {change: map[string]any{"ActiveState": "activating", "SubState": "auto-restart", "MainPID": uint32(0)},
+			want: State{Active: cluster.No, Sub: "auto-restart", Since: changed}},
+		"waits for another unit": {change: map[string]any{"ActiveState": "inactive", "SubState": "dead", "Job": []any{uint32(7), "/job/7"}},
+			want: State{Active: cluster.No, Sub: "dead", MainPID: 42, Since: changed, Queued: true}},
+		"left processes": {change: map[string]any{"ActiveState": "inactive", "SubState": "dead", "MainPID": uint32(0), "ControlGroup": "/a"},
+			want: State{Active: cluster.No, Sub: "dead", Since: changed, Leftovers: true}},
+		"has processes": {change: map[string]any{"ControlGroup": "/a"},
+			want: State{Active: cluster.Yes, Sub: "running", MainPID: 42, Since: changed}},
+		"restarted": {change: map[string]any{"NRestarts": uint32(3)},
+			want: State{Active: cluster.Yes, Sub: "running", MainPID: 42, Since: changed, Restarts: 3}},
+		"no unit file": {change: map[string]any{"LoadState": "not-found", "ActiveState": "inactive"},
+			want: State{Active: cluster.No, Sub: "not-found"}, err: ErrUnknownUnit},
+		"file deleted": {change: map[string]any{"LoadState": "not-found"},
+			want: State{Active: cluster.Yes, Sub: "running", MainPID: 42, Since: changed}},
+		"never ran": {change: map[string]any{"StateChangeTimestamp": uint64(0)},
+			want: State{Active: cluster.Yes, Sub: "running", MainPID: 42}},
 		"the daemon of a SysV script has died": {
-			map[string]any{"Type": "forking", "SubState": "exited", "ActiveEnterTimestamp": uint64(1_600_000_000_000_000)},
-			State{cluster.Yes, "exited", 42, time.Unix(1_600_000_000, 0), "success", false, 0, false}, nil},
-		"a word of a newer systemd": {map[string]any{"ActiveState": "pondering"},
-			State{cluster.Unknown, "running", 42, time.Unix(1_700_000_000, 0), "success", false, 0, false}, nil},
+			change: map[string]any{"Type": "forking", "SubState": "exited", "ActiveEnterTimestamp": uint64(1_600_000_000_000_000)},
+			want:   State{Active: cluster.Yes, Sub: "exited", MainPID: 42, Since: time.Unix(1_600_000_000, 0)}},
+		"a word of a newer systemd": {change: map[string]any{"ActiveState": "pondering"},
+			want: State{Active: cluster.Unknown, Sub: "running", MainPID: 42, Since: changed}},
 	} {
 		properties := healthy()
 		for k, v := range c.change {
