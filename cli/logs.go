@@ -68,7 +68,7 @@ func (m *member) collectLogs(ctx context.Context, since, until time.Time) (map[s
 	defer cancel()
 	self := m.host.Record.Node.Name
 	own, err := m.host.Logs(since, until)
-	view, unknown := statefile.Read[cluster.View](m.host.Layout.Known())
+	view, unknown := statefile.Read[cluster.View](m.host.Layout.LastView())
 	logs, failed := map[string][]string{self: own}, []error{err, unknown}
 	delete(view.Nodes, self)
 	var mu sync.Mutex

@@ -62,7 +62,7 @@ func (m *member) overview(ctx context.Context) (overview, error) {
 
 // uncheckedOverview is overview for any state of Consul. It asks all nodes concurrently.
 func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) {
-	seen, _ := statefile.Read[cluster.View](m.host.Layout.Known()) // empty if there is none
+	seen, _ := statefile.Read[cluster.View](m.host.Layout.LastView()) // empty if there is none
 	if o.view, o.cutOff, err = m.knownView(ctx); err != nil {
 		return o, err
 	}
@@ -103,7 +103,7 @@ func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) 
 // last known state and the reason.
 func (m *member) knownView(ctx context.Context) (v cluster.View, cutOff string, err error) {
 	if w := m.host.Verdict(); w.Verdict.IsCutOff() {
-		if v, err := statefile.Read[cluster.View](m.host.Layout.Known()); err == nil {
+		if v, err := statefile.Read[cluster.View](m.host.Layout.LastView()); err == nil {
 			return v, w.Reason, nil
 		}
 	}

@@ -29,7 +29,7 @@ func lostHost(t *testing.T) *node.Host {
 	h.Config.Postgres.DataDir = filepath.Join(h.Layout.Root, "data")
 	h.Config.Postgres.ConfigFile = filepath.Join(h.Layout.Root, "conf/postgresql.conf")
 	h.Config.Postgres.BinDir, h.Config.Postgres.User, h.Config.Postgres.Unit = "/usr/bin", me.Username, "db.service"
-	touch(t, h.Certs.CertFile(), h.Layout.Operator())
+	touch(t, h.Certs.CertFile(), h.Layout.OperatorToken())
 	return h
 }
 

@@ -219,7 +219,7 @@ func forget(ctx context.Context, h *node.Host) error {
 		}
 	}
 	for _, old := range []string{
-		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.Operator(), h.Layout.Handler(), h.Layout.Known(),
+		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.OperatorToken(), h.Layout.Handler(), h.Layout.LastView(),
 		h.Layout.ConfigRevisions(),
 	} {
 		if err := os.RemoveAll(old); err != nil {

@@ -192,7 +192,7 @@ func hasTombstone(ctx context.Context, h *node.Host) bool {
 // hasHeardOfRemoval reports whether handler-runner has learned of this host's removal, or a member
 // says so now. It needs no Consul, which a new gossip key closes to a removed host.
 func hasHeardOfRemoval(ctx context.Context, h *node.Host) bool {
-	view, _ := statefile.Read[cluster.View](h.Layout.Known()) // empty if there is none
+	view, _ := statefile.Read[cluster.View](h.Layout.LastView()) // empty if there is none
 	if _, removed := view.Removed[h.Record.Node.Name]; removed {
 		return true
 	}
@@ -318,7 +318,7 @@ func sweep(h *node.Host) error {
 		return err
 	}
 	for _, old := range []string{
-		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.Known(), l.Members(), l.Removed(), l.Polkit(),
+		l.ConsulData(), l.Handler(), l.Handler() + ".spare", l.LastView(), l.Members(), l.Removed(), l.Polkit(),
 		l.ConfigRevisions(), l.ConfigHelper(),
 		l.Jobs(), l.JobRunnerSocket(), l.Vitals(), l.MonitorSocket(), l.BootWaitOver(), l.BootID(),
 		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), // the helper's socket is systemd's
@@ -340,7 +340,7 @@ func sweep(h *node.Host) error {
 	for _, dir := range []string{l.Divergence(), l.FileSync(), l.ConfigVersions()} {
 		removeEmpty(dir)
 	}
-	return remove(l.Operator()) // last: on a host without a record, it shows that work is left
+	return remove(l.OperatorToken()) // last: on a host without a record, it shows that work is left
 }
 
 // deleteIndex deletes file-sync's state, except the versions. The user understudy can replace that

@@ -162,7 +162,7 @@ func TestRemovedMinorityIsNotForgotten(t *testing.T) {
 // The other server may need its vote, so only force tears it down.
 func TestTeardownOfRemovedServerWithoutLeader(t *testing.T) {
 	h, asked := managerHost(t, false)
-	must(t, statefile.Write(h.Layout.Known(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
+	must(t, statefile.Write(h.Layout.LastView(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
 	if _, err := Teardown(t.Context(), h, false, noProgress); err == nil {
 		t.Fatal("torn down without force")
 	}
@@ -186,7 +186,7 @@ func TestForcedTeardownAsksTheMembers(t *testing.T) {
 		h, asked := managerHost(t, false)
 		h.Record.Node = m.nodes["n1"]
 		h.Certs = m.dirs["n1"]
-		must(t, statefile.Write(h.Layout.Known(), cluster.View{Nodes: map[string]cluster.Node{"n1": h.Record.Node, "n2": peer}}))
+		must(t, statefile.Write(h.Layout.LastView(), cluster.View{Nodes: map[string]cluster.Node{"n1": h.Record.Node, "n2": peer}}))
 		_, err := Teardown(t.Context(), h, true, noProgress)
 		must(t, err)
 		if started := slices.Contains(asked(), "start "+h.Config.Postgres.Unit); started == isRemoved {
@@ -207,7 +207,7 @@ func TestInterruptedTeardownRemembersTheRemoval(t *testing.T) {
 	h, _ := managerHost(t, false)
 	h.Record.Node, h.Certs = m.nodes["n1"], m.dirs["n1"]
 	must(t, h.Record.Save(h.Layout.Membership()))
-	must(t, statefile.Write(h.Layout.Known(), cluster.View{Nodes: map[string]cluster.Node{"n1": h.Record.Node, "n2": peer}}))
+	must(t, statefile.Write(h.Layout.LastView(), cluster.View{Nodes: map[string]cluster.Node{"n1": h.Record.Node, "n2": peer}}))
 	recordUnits(t, h, "stop app.service")
 	if _, err := Teardown(t.Context(), h, true, noProgress); err == nil {
 		t.Fatal("torn down, although the application has not stopped")
@@ -228,7 +228,7 @@ func TestInterruptedTeardownRemembersTheRemoval(t *testing.T) {
 // join would erase the record, and with it that the application still runs.
 func TestJoinWaitsForAnInterruptedTeardown(t *testing.T) {
 	h, _ := managerHost(t, false)
-	must(t, statefile.Write(h.Layout.Known(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
+	must(t, statefile.Write(h.Layout.LastView(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
 	recordUnits(t, h, "stop app.service")
 	if _, err := Teardown(t.Context(), h, true, noProgress); err == nil {
 		t.Fatal("torn down, although the application has not stopped")
@@ -243,7 +243,7 @@ func TestRepeatedTeardownOfAWitnessStopsNoApplication(t *testing.T) {
 	h, _ := managerHost(t, false)
 	whole := h.Config
 	h.Record.Node.Kind, h.Config = cluster.Witness, whole.ForWitness()
-	must(t, statefile.Write(h.Layout.Known(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
+	must(t, statefile.Write(h.Layout.LastView(), cluster.View{Removed: map[string]cluster.Tombstone{"beta": {}}}))
 	recordUnits(t, h, "stop "+consulUnit)
 	if _, err := Teardown(t.Context(), h, true, noProgress); err == nil {
 		t.Fatal("torn down, although Consul has not stopped")

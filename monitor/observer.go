@@ -45,7 +45,7 @@ type observer struct {
 func newObserver(host *node.Host, reg *registry.Client, peers *api.Client, rest func(context.Context)) *observer {
 	o := &observer{host: host, reg: reg, peers: peers, rest: rest, changed: make(chan struct{}, 1),
 		noConsul: "not read yet", nodes: map[string]health.Node{}, busy: map[string]bool{}}
-	o.view, _ = statefile.Read[cluster.View](host.Layout.Known()) // empty if there is none
+	o.view, _ = statefile.Read[cluster.View](host.Layout.LastView()) // empty if there is none
 	return o
 }
 

@@ -17,7 +17,7 @@ import (
 
 // Record holds a host's identity and the progress of start or join. It contains no secret.
 type Record struct {
-	Command string       `json:"command"` // start or join: how it became a member
+	Command string       `json:"command"` // start or join, as it became a member; teardown once that has begun
 	Node    cluster.Node `json:"node"`
 	Info    cluster.Info `json:"cluster"`
 	Active  cluster.Node `json:"active"`  // the active node when it joined
@@ -52,7 +52,8 @@ var ErrLostState = errors.New("this host has lost its state: it was a member of 
 // HasLostState reports whether the host has a member's credentials, but no record. Start and join
 // save the record before they create credentials, and teardown deletes it after them.
 func (h *Host) HasLostState() bool {
-	return h.Record.Node.Name == "" && slices.ContainsFunc([]string{h.Layout.Operator(), h.Certs.CertFile()}, func(file string) bool {
+	credentials := []string{h.Layout.OperatorToken(), h.Certs.CertFile()}
+	return h.Record.Node.Name == "" && slices.ContainsFunc(credentials, func(file string) bool {
 		_, err := os.Stat(file)
 		return err == nil
 	})

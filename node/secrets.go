@@ -16,7 +16,7 @@ import (
 // certificates. Only root can read the operator's.
 func (h *Host) secretFile(holder registry.Holder) string {
 	if holder == registry.HolderOperator {
-		return h.Layout.Operator()
+		return h.Layout.OperatorToken()
 	}
 	return filepath.Join(h.Layout.SSL, string(holder)+".token")
 }

@@ -97,8 +97,8 @@ func (l Layout) InitSocket() string { return filepath.Join(l.Run, "init.sock") }
 // Handler is the durable state of handler-runner: its state, promise and epoch.
 func (l Layout) Handler() string { return filepath.Join(l.State, "handler.json") }
 
-// Known is handler-runner's last view of the cluster.
-func (l Layout) Known() string { return filepath.Join(l.State, "cluster.json") }
+// LastView is handler-runner's last view of the cluster.
+func (l Layout) LastView() string { return filepath.Join(l.State, "cluster.json") }
 
 // Members holds what consul-watcher needs to know while Consul is unreachable.
 func (l Layout) Members() string { return filepath.Join(l.State, "members.json") }
@@ -106,9 +106,11 @@ func (l Layout) Members() string { return filepath.Join(l.State, "members.json")
 // Membership holds the host's identity and the progress of start or join.
 func (l Layout) Membership() string { return filepath.Join(l.State, "membership.json") }
 
-// Operator holds the Consul token of the understudy command. It belongs to root, and is outside the
-// daemons' directory.
-func (l Layout) Operator() string { return filepath.Join(filepath.Dir(l.Config), "operator.token") }
+// OperatorToken holds the Consul token of the understudy command. It belongs to root, and is
+// outside the daemons' directory.
+func (l Layout) OperatorToken() string {
+	return filepath.Join(filepath.Dir(l.Config), "operator.token")
+}
 
 // Removed marks a removed node. It keeps all units from starting except handler-runner, which
 // reports the removal.

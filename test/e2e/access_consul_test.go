@@ -96,7 +96,7 @@ func (v *portClients) checkConsulAPI(t *testing.T) {
 // token returns the Consul token of the commands on node1.
 func (v *portClients) token(t *testing.T) string {
 	t.Helper()
-	secret, err := os.ReadFile(config.Paths(v.target.Root).Operator())
+	secret, err := os.ReadFile(config.Paths(v.target.Root).OperatorToken())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -106,12 +106,12 @@ func (b backedUp) firstBackup(t *testing.T) {
 func (b backedUp) checkCacheIsClosed(t *testing.T) {
 	layout := b.host(t, "node1").Layout
 	link := filepath.Join(b.repository, "files/snapshots", strings.Repeat("a", 64))
-	if err := os.Symlink(layout.Operator(), link); err != nil {
+	if err := os.Symlink(layout.OperatorToken(), link); err != nil {
 		t.Fatal(err)
 	}
 	defer os.Remove(link)
 	b.command(t, "node1", "backup", "list")
-	token := strings.TrimSpace(string(valueOf(os.ReadFile(layout.Operator()))(t)))
+	token := strings.TrimSpace(string(valueOf(os.ReadFile(layout.OperatorToken()))(t)))
 	if out, _ := exec.Command("runuser", "-u", "postgres", "--", "grep", "-rls", token, layout.Cache()).Output(); len(out) > 0 {
 		t.Errorf("postgres can read the operator's token in %s", out)
 	}

@@ -30,7 +30,7 @@ func (g *testCluster) consulWith(t *testing.T, member string, command []string, 
 	l := config.Paths(n.Root)
 	ssl := l.SSL
 	args := append(command, "-http-addr="+n.ConsulURL, "-ca-file="+filepath.Join(ssl, "ca.crt"),
-		"-client-cert="+filepath.Join(ssl, "node.crt"), "-client-key="+filepath.Join(ssl, "node.key"), "-tls-server-name="+member, "-token-file="+l.Operator())
+		"-client-cert="+filepath.Join(ssl, "node.crt"), "-client-key="+filepath.Join(ssl, "node.key"), "-tls-server-name="+member, "-token-file="+l.OperatorToken())
 	eventually(t, "Consul on "+member+" answers", func() error {
 		out, err := exec.Command(filepath.Join(bin, "consul"), append(args, operands...)...).CombinedOutput()
 		if err != nil {
