@@ -29,7 +29,7 @@ const outsideUnit = "PostgreSQL runs outside its unit"
 func decideByTable(o Observation) Decision {
 	for _, t := range table {
 		if t.From == o.State && t.When(o) {
-			return Decision{t.To, t.Do, t.Comment, o.detail()}
+			return Decision{t.To, t.Do, t.Reason, o.detail()}
 		}
 	}
 	do, reason := steadyState(o)
@@ -42,8 +42,8 @@ func (o Observation) detail() string {
 		return ""
 	}
 	var causes []string
-	if n := o.View.Elected; n.Node != "" && n.Node != o.Self {
-		causes = append(causes, fmt.Sprintf("%s is elected for epoch %d", n.Node, n.Epoch))
+	if elected := o.View.Elected; elected.Node != "" && elected.Node != o.Self {
+		causes = append(causes, fmt.Sprintf("%s is elected for epoch %d", elected.Node, elected.Epoch))
 	}
 	if o.LeaseEpoch > 0 && o.Lease == No {
 		causes = append(causes, "the lease has ended")

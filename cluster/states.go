@@ -139,7 +139,8 @@ func (o Observation) tookLock() bool { return o.LeaseEpoch == o.View.Elected.Epo
 // PostgreSQL, and elects its successor a moment later.
 func (o Observation) electionDue() bool {
 	elected := o.View.Elected.Epoch
-	return o.LockFree() && elected > 0 && !o.newlyElected() && (elected == o.View.Leader.Epoch && !o.View.Leader.HandingOver || o.Overdue == Yes)
+	lostLock := elected == o.View.Leader.Epoch && !o.View.Leader.HandingOver
+	return o.LockFree() && elected > 0 && !o.newlyElected() && (lostLock || o.Overdue == Yes)
 }
 
 // hasActivePeer reports whether another node holds the lock for the current epoch and has promoted.
@@ -231,12 +232,12 @@ func (o Observation) runsAsStandby() bool {
 }
 
 // Transition is one row of the state table. If When holds for a node in state From, the node enters
-// state To and then takes the actions Do in order. Comment is the reason that operators see.
+// state To and then takes the actions Do in order. Operators see the Reason.
 type Transition struct {
 	From, To State
 	When     func(Observation) bool
 	Do       []Action
-	Comment  string
+	Reason   string
 }
 
 // Transitions returns the state table. Log messages, the documentation and its diagram are all
@@ -247,8 +248,8 @@ func Transitions() []Transition { return table }
 var table = transitions()
 
 func transitions() []Transition {
-	wants := func(c DesiredRole) func(Observation) bool {
-		return func(o Observation) bool { return o.DesiredRole() == c }
+	wants := func(role DesiredRole) func(Observation) bool {
+		return func(o Observation) bool { return o.DesiredRole() == role }
 	}
 	primary := ifMember(func(o Observation) bool { return o.Primary == Yes })
 	rows := []Transition{
@@ -270,7 +271,9 @@ func transitions() []Transition {
 			"streaming cannot catch up with the active node"},
 		{Standby, Fenced, primary, []Action{Fence, StopLeaderUnits},
 			"PostgreSQL accepts writes although this node is not active"},
-		{Promoting, Active, func(o Observation) bool { return o.isReadyActive() && o.Promotion != No && !o.NeedsRestart }, []Action{StartLeaderUnits},
+		{Promoting, Active, func(o Observation) bool {
+			return o.isReadyActive() && o.Promotion != No && !o.NeedsRestart
+		}, []Action{StartLeaderUnits},
 			"open to clients on the new timeline"},
 		{Promoting, Standby, ifMember(func(o Observation) bool {
 			return !o.tookLock() && o.Primary != Yes && (o.DesiredRole() != WantActive || o.Verdict.IsCutOff() && o.Fresh != Yes)
@@ -280,7 +283,9 @@ func transitions() []Transition {
 			return o.tookLock() && (!holdsLease(o) || o.Promotion == No || o.NeedsRestart) || !o.tookLock() && o.Primary == Yes
 		}), []Action{Fence, StopLeaderUnits, Release},
 			"the lock was lost, another node is elected, or the promotion has failed"},
-		{Active, Fenced, ifMember(func(o Observation) bool { return o.cannotStayActive() && !o.leftToOperator() }), []Action{Fence, StopLeaderUnits, Release},
+		{Active, Fenced, ifMember(func(o Observation) bool {
+			return o.cannotStayActive() && !o.leftToOperator()
+		}), []Action{Fence, StopLeaderUnits, Release},
 			"the lease has ended, another node is elected, or PostgreSQL is no longer a primary"},
 		{Active, Paused, ifMember(func(o Observation) bool { return o.cannotStayActive() && o.leftToOperator() }), nil,
 			"the lease has ended or PostgreSQL is no longer a primary, but the cluster is paused"},
@@ -309,7 +314,8 @@ func transitions() []Transition {
 		}), []Action{ServeMinority},
 			"elected to serve a minority partition"},
 		{ActiveMinority, Fenced, ifMember(func(o Observation) bool {
-			return !o.mayStillBeCutOff() || o.MinorityElected == No || o.Promotion == No || o.lostMinorityPrimary() || o.Running == No || o.NeedsRestart
+			return !o.mayStillBeCutOff() || o.MinorityElected == No || o.Promotion == No ||
+				o.lostMinorityPrimary() || o.Running == No || o.NeedsRestart
 		}), []Action{Fence, StopLeaderUnits},
 			"the partition has healed, this node is isolated, another node serves the minority, or PostgreSQL is not a primary"},
 		{Failed, Fenced, ifMember(func(o Observation) bool { return o.Primary != Yes }), nil,

@@ -77,7 +77,7 @@ const manyFrom = 4
 // alike counts the rows that lead to the same state for the same reason.
 func alike(t cluster.Transition) (n int) {
 	for _, o := range cluster.Transitions() {
-		if o.To == t.To && o.Comment == t.Comment {
+		if o.To == t.To && o.Reason == t.Reason {
 			n++
 		}
 	}
@@ -95,7 +95,7 @@ func stateDiagram() string {
 		if alike(t) >= manyFrom {
 			from = "any"
 		}
-		line := fmt.Sprintf("    %s --> %s: %s\n", from, t.To, label(t.Comment))
+		line := fmt.Sprintf("    %s --> %s: %s\n", from, t.To, label(t.Reason))
 		if !slices.Contains(drawn, line) {
 			drawn = append(drawn, line)
 			b.WriteString(line)
@@ -134,10 +134,10 @@ func stateTable() string {
 			}
 			do = strings.Join(words, "; ")
 		}
-		key := from + string(t.To) + t.Comment + do
+		key := from + string(t.To) + t.Reason + do
 		if !slices.Contains(done, key) {
 			done = append(done, key)
-			rows = append(rows, []string{from, string(t.To), t.Comment, do})
+			rows = append(rows, []string{from, string(t.To), t.Reason, do})
 		}
 	}
 	return table(rows)

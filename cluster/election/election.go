@@ -191,46 +191,46 @@ func choose(b Ballot) Outcome {
 
 // chooseFurthest elects the best node that has every acknowledged commit.
 func chooseFurthest(b Ballot) Outcome {
-	v := classify(b)
+	e := classify(b)
 	if i := slices.IndexFunc(b.Answers, Answer.serving); i >= 0 {
-		return v.undecided(b.Answers[i].Node + " may still serve a minority partition, and its writes may have to be kept")
+		return e.undecided(b.Answers[i].Node + " may still serve a minority partition, and its writes may have to be kept")
 	}
-	if len(v.valid) == 0 {
-		return v.undecided("no node with a complete copy of the database has answered")
+	if len(e.valid) == 0 {
+		return e.undecided("no node with a complete copy of the database has answered")
 	}
-	if top := v.valid[0]; b.isBelowFloor(top) {
+	if top := e.valid[0]; b.isBelowFloor(top) {
 		advice := "Start a node that has them"
-		if b.View.Sync.Enough(v.counted) { // one of these nodes once had them
+		if b.View.Sync.Enough(e.counted) { // one of these nodes once had them
 			advice = "Is the wrong disk mounted, or was it reverted to a snapshot?"
 		}
-		return v.undecided(fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %s has only %s. %s",
+		return e.undecided(fmt.Sprintf("acknowledged commits would be lost: the cluster had reached %s, but %s has only %s. %s",
 			describeFloor(b.View.Sync.FloorOf(top.Node)), top.Node, top.Position, advice))
 	}
 	async := b.View.SyncMode() == cluster.Async
-	if !async && !b.holdsAllCommits(v.counted) {
-		return v.undecided(b.missingCommitsReason(v.counted))
+	if !async && !b.holdsAllCommits(e.counted) {
+		return e.undecided(b.missingCommitsReason(e.counted))
 	}
-	if len(v.eligible) == 0 {
-		return v.undecided("no node that has answered can be active")
+	if len(e.eligible) == 0 {
+		return e.undecided("no node that has answered can be active")
 	}
-	slices.SortFunc(v.eligible, func(x, y Answer) int { return bestFirst(b, x, y) })
-	best, top := v.eligible[0], v.valid[0]
+	slices.SortFunc(e.eligible, func(x, y Answer) int { return bestFirst(b, x, y) })
+	best, top := e.eligible[0], e.valid[0]
 	switch behind := int64(top.Position.LSN) - int64(best.Position.LSN); {
 	case best.Partition == nil && b.waitsForMinority(top):
-		return v.undecided(top.Node + " has served a minority, and no eligible node has those writes")
+		return e.undecided(top.Node + " has served a minority, and no eligible node has those writes")
 	case async:
-		if lag := b.lag(best, v.valid); lag > b.View.Options("").Int("max_lag_on_failover") {
-			return v.undecided(fmt.Sprintf("%s is %d bytes behind the last known position of the active node, more than max_lag_on_failover. "+
+		if lag := b.lag(best, e.valid); lag > b.View.Options("").Int("max_lag_on_failover") {
+			return e.undecided(fmt.Sprintf("%s is %d bytes behind the last known position of the active node, more than max_lag_on_failover. "+
 				"To accept that loss, run 'understudy cluster set-active --allow-data-loss %[1]s'", best.Node, lag)).withCatchUp(best, top)
 		}
-	case behind > 0 && !b.holdsAllCommits(v.notAheadOf(best)), b.isBelowFloor(best):
+	case behind > 0 && !b.holdsAllCommits(e.notAheadOf(best)), b.isBelowFloor(best):
 		reason := fmt.Sprintf("%s has %d bytes of WAL that no eligible node has, and they may hold acknowledged commits", top.Node, behind)
-		return v.undecided(reason).withCatchUp(best, top)
+		return e.undecided(reason).withCatchUp(best, top)
 	}
-	for _, a := range v.eligible[1:] {
-		v.reject(a.Node, lossReason(b, best, a))
+	for _, a := range e.eligible[1:] {
+		e.reject(a.Node, lossReason(b, best, a))
 	}
-	out := Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead, at %s", best.Node, best.Position), Rejected: v.rejected}
+	out := Outcome{Winner: best.Node, Reason: fmt.Sprintf("%s is furthest ahead, at %s", best.Node, best.Position), Rejected: e.rejected}
 	if best.Node == b.Target {
 		out.Reason = fmt.Sprintf("%s is the target of the hand-over, at %s", best.Node, best.Position)
 	}
@@ -270,45 +270,45 @@ type electorate struct {
 
 // classify sorts the answers of a ballot into an electorate.
 func classify(b Ballot) *electorate {
-	v := &electorate{}
+	e := &electorate{}
 	b.Answers = clearRejoined(b)
 	tip, found := survivingTip(b)
 	for _, a := range b.Answers {
 		switch reason := invalidReason(b, a); {
 		case reason != "":
-			v.reject(a.Node, reason)
+			e.reject(a.Node, reason)
 			continue
 		case !found || !tip.descendsFrom(a):
-			v.reject(a.Node, fmt.Sprintf("its WAL at %s has diverged from timeline %d", a.Position, tip.Position.Timeline))
+			e.reject(a.Node, fmt.Sprintf("its WAL at %s has diverged from timeline %d", a.Position, tip.Position.Timeline))
 		default:
-			v.valid = append(v.valid, a)
+			e.valid = append(e.valid, a)
 		}
 		if found && (tip.accountsFor(a) || b.missedPromotion(a)) {
-			v.counted = append(v.counted, a.Node)
+			e.counted = append(e.counted, a.Node)
 		}
 	}
-	slices.SortFunc(v.valid, furthestFirst)
-	for _, a := range v.valid {
+	slices.SortFunc(e.valid, furthestFirst)
+	for _, a := range e.valid {
 		if reason := ineligibleReason(b, a); reason != "" {
-			v.reject(a.Node, reason)
+			e.reject(a.Node, reason)
 		} else {
-			v.eligible = append(v.eligible, a)
+			e.eligible = append(e.eligible, a)
 		}
 	}
-	return v
+	return e
 }
 
-func (v *electorate) reject(node, reason string) {
-	v.rejected = append(v.rejected, Rejected{node, reason})
+func (e *electorate) reject(node, reason string) {
+	e.rejected = append(e.rejected, Rejected{node, reason})
 }
 
-func (v *electorate) undecided(reason string) Outcome {
-	return Outcome{Reason: reason, Rejected: v.rejected}
+func (e *electorate) undecided(reason string) Outcome {
+	return Outcome{Reason: reason, Rejected: e.rejected}
 }
 
 // notAheadOf returns the valid nodes that have no WAL beyond a's.
-func (v *electorate) notAheadOf(a Answer) (names []string) {
-	for _, s := range v.valid {
+func (e *electorate) notAheadOf(a Answer) (names []string) {
+	for _, s := range e.valid {
 		if s.Position.LSN <= a.Position.LSN {
 			names = append(names, s.Node)
 		}
