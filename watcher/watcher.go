@@ -162,8 +162,9 @@ type activeSeen struct {
 	self bool
 	peer bool      // another node is, and this one is a manager of a cluster with a witness
 	from time.Time // when the elected node or the leader key last changed
-	key  cluster.Assignment
-	held cluster.Leader
+
+	elected cluster.Assignment
+	leader  cluster.Leader
 }
 
 // Run probes, judges and writes the verdict until ctx ends, and then returns nil. The last verdict
@@ -247,15 +248,16 @@ func (w *watcher) onView(v cluster.View) {
 	if v.Info != nil {
 		w.members, w.view = members, v
 	}
-	key, held := v.Elected, v.Leader
-	if w.active.from.IsZero() || key.Node != w.active.key.Node || key.Epoch != w.active.key.Epoch ||
-		held.Node != w.active.held.Node || held.Held != w.active.held.Held || held.Ready != w.active.held.Ready {
+	elected, leader, was := v.Elected, v.Leader, w.active
+	if was.from.IsZero() || elected.Node != was.elected.Node || elected.Epoch != was.elected.Epoch ||
+		leader.Node != was.leader.Node || leader.Held != was.leader.Held || leader.Ready != was.leader.Ready {
 		w.active.from = time.Now()
 	}
-	w.active.key, w.active.held = key, held
+	w.active.elected, w.active.leader = elected, leader
 	// Consul refuses writes while its leader moves, which would abort a promotion or a hand-over.
-	w.active.self = held.Held && held.Ready && held.Node == w.Node
-	w.active.peer = held.Held && held.Ready && held.Node != w.Node && v.Nodes[w.Node].Kind == cluster.Manager && len(v.Witnesses()) > 0
+	isOpen := leader.Held && leader.Ready
+	w.active.self = isOpen && leader.Node == w.Node
+	w.active.peer = isOpen && leader.Node != w.Node && v.Nodes[w.Node].Kind == cluster.Manager && len(v.Witnesses()) > 0
 	w.mu.Unlock()
 
 	if changed && v.Info != nil {
@@ -266,9 +268,10 @@ func (w *watcher) onView(v cluster.View) {
 }
 
 func sameMembers(a, b membership) bool {
-	return a.HasAllCommits == b.HasAllCommits && maps.Equal(a.Options, b.Options) && slices.EqualFunc(a.Voters, b.Voters, func(x, y cluster.Node) bool {
+	sameVoters := slices.EqualFunc(a.Voters, b.Voters, func(x, y cluster.Node) bool {
 		return x.Name == y.Name && x.Address == y.Address && x.Ports == y.Ports && x.Key == y.Key
 	})
+	return sameVoters && a.HasAllCommits == b.HasAllCommits && maps.Equal(a.Options, b.Options)
 }
 
 // judge writes the verdict on every change, and often enough to keep it fresh. It waits for the
