@@ -38,7 +38,8 @@ var functions = template.FuncMap{
 // sentence begins a text with a capital, unless it begins with one of the names.
 func sentence(text string, names ...health.Node) string {
 	word, _, _ := strings.Cut(text, " ")
-	if first, size := utf8.DecodeRuneInString(text); !slices.ContainsFunc(names, func(n health.Node) bool { return n.Name == word }) && size > 0 {
+	isName := slices.ContainsFunc(names, func(n health.Node) bool { return n.Name == word })
+	if first, size := utf8.DecodeRuneInString(text); !isName && size > 0 {
 		text = string(unicode.ToUpper(first)) + text[size:]
 	}
 	return strings.TrimSuffix(text, ".") + "."
@@ -58,8 +59,8 @@ func kindOf(c history.Change) string {
 	return "failover"
 }
 
-// Say makes a sentence of a text that may begin with a node's name.
-func (p page) Say(text string) string { return sentence(text, p.Nodes...) }
+// Sentence makes a sentence of a text that may begin with a node's name.
+func (p page) Sentence(text string) string { return sentence(text, p.Nodes...) }
 
 // Level is the color of the summary. It changes at once, before an alarm is raised.
 func (p page) Level() health.Severity {
@@ -192,6 +193,16 @@ type step struct {
 	Time  string
 }
 
+// failoverSteps lists the steps of a change that the page shows, in order.
+var failoverSteps = []struct{ name, label string }{
+	{history.Detected, "Noticed"},
+	{history.Elected, "Elected"},
+	{history.Locked, "Lock taken"},
+	{history.Promoted, "Promoted"},
+	{history.Writable, "Accepts writes"},
+	{history.Following, "Standby follows"},
+}
+
 // Failover returns the change to show, or nil if there has been none.
 func (p page) Failover() *failover {
 	f := failover{Running: p.Active() == "" && !p.IsStale()}
@@ -201,10 +212,10 @@ func (p page) Failover() *failover {
 	if f.Change == nil && !f.Running {
 		return nil
 	}
-	for i, name := range []string{history.Detected, history.Elected, history.Locked, history.Promoted, history.Writable, history.Following} {
-		s := step{Label: []string{"Noticed", "Elected", "Lock taken", "Promoted", "Accepts writes", "Standby follows"}[i], Done: i == 0}
+	for i, shown := range failoverSteps {
+		s := step{Label: shown.label, Done: i == 0}
 		if f.Change != nil {
-			if at, done := f.Change.At(name); done {
+			if at, done := f.Change.At(shown.name); done {
 				s.Done, s.Time = true, fmt.Sprintf("%d ms", at.Sub(f.Change.Began()).Milliseconds())
 			}
 		}
@@ -234,7 +245,8 @@ func (p page) Days() []calendarDay {
 		date := p.At.Local().AddDate(0, 0, i+1-count).Format(time.DateOnly)
 		days[i] = calendarDay{X: 10 * i, Class: "quiet", Title: date}
 		if kinds := byDate[date]; len(kinds) > 0 {
-			days[i].Class, days[i].Title = slices.Min(kinds), date+": "+cluster.Plural(len(kinds), "change")
+			days[i].Class = slices.Min(kinds) // "failover" sorts before "hand-over"
+			days[i].Title = date + ": " + cluster.Plural(len(kinds), "change")
 		} else if date < p.View.Info.Created.Local().Format(time.DateOnly) {
 			days[i].Class = "before"
 		}
@@ -252,15 +264,15 @@ func (p page) Count(kind string) (n int) {
 	return n
 }
 
-// Past returns the finished changes, newest first, from an index on and at most n of them.
-func (p page) Past(from, n int) []history.Change {
+// PastChanges returns the finished changes, newest first, from an index on and at most n of them.
+func (p page) PastChanges(from, n int) []history.Change {
 	all := slices.DeleteFunc(slices.Clone(p.Changes), func(c history.Change) bool { return c.Winner == "" })
 	slices.Reverse(all)
 	return all[min(from, len(all)):min(from+n, len(all))]
 }
 
-// Latest returns the five newest actions of operators and changes of alarms.
-func (p page) Latest() (events []cluster.Event) {
+// LatestEvents returns the five newest actions of operators and changes of alarms.
+func (p page) LatestEvents() (events []cluster.Event) {
 	for _, e := range slices.Backward(p.Events) {
 		if len(events) < 5 && (e.By != "" || e.Kind == cluster.EventAlarm || e.Kind == cluster.EventCleared) {
 			events = append(events, e)
