@@ -47,7 +47,9 @@ func switchMaintenance(c *urfave.Context, on bool) error {
 		return err
 	}
 	known := o.units()
-	if unit != "" && !slices.Contains(known, unit) && !slices.Contains(m.host.Config.Services.Units(), unit) && (on || !o.view.Maintenance().Covers(unit)) {
+	isListed := slices.Contains(known, unit) || slices.Contains(m.host.Config.Services.Units(), unit)
+	endsMaintenance := !on && o.view.Maintenance().Covers(unit) // the unit may have left the list since
+	if unit != "" && !isListed && !endsMaintenance {
 		return fmt.Errorf("%s is not under services in understudy.yaml; the units are: %s", unit, orDash(strings.Join(known, ", ")))
 	}
 	var now *cluster.Maintenance
@@ -73,7 +75,8 @@ func switchMaintenance(c *urfave.Context, on bool) error {
 	} else if err := m.recordEvent(c.Context, cluster.EventMaintenance, message, nil); err != nil {
 		return err
 	}
-	late := m.unconfirmed(c.Context, o.view, slices.Sorted(maps.Keys(o.view.Nodes)), func(r cluster.Report) bool { return now.Equal(r.Maintenance) })
+	confirms := func(r cluster.Report) bool { return now.Equal(r.Maintenance) }
+	late := m.unconfirmed(c.Context, o.view, slices.Sorted(maps.Keys(o.view.Nodes)), confirms)
 	if active, ok := o.view.Active(); ok && slices.Contains(late, active.Name) {
 		return fmt.Errorf("%s, but the active node %s has not confirmed it; repeat this command", message, active.Name)
 	}

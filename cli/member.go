@@ -79,17 +79,21 @@ func openManager(c *urfave.Context) (*member, error) {
 
 func (m *member) close() { m.reg.Close() }
 
+// memberAction is the work of a command, once its arguments are checked and the member is open.
+type memberAction func(c *urfave.Context, m *member, args []string) error
+
 // onMember returns the action of a command that runs on a member and takes the named arguments.
-func onMember(do func(c *urfave.Context, m *member, args []string) error, args ...string) urfave.ActionFunc {
-	return on(openMember, do, args)
+func onMember(do memberAction, args ...string) urfave.ActionFunc {
+	return withMember(openMember, do, args)
 }
 
 // onManager is onMember for commands that only a manager may run.
-func onManager(do func(c *urfave.Context, m *member, args []string) error, args ...string) urfave.ActionFunc {
-	return on(openManager, do, args)
+func onManager(do memberAction, args ...string) urfave.ActionFunc {
+	return withMember(openManager, do, args)
 }
 
-func on(open func(*urfave.Context) (*member, error), do func(c *urfave.Context, m *member, args []string) error, args []string) urfave.ActionFunc {
+// withMember checks the arguments, opens the member, runs do, and closes the member.
+func withMember(open func(*urfave.Context) (*member, error), do memberAction, args []string) urfave.ActionFunc {
 	return func(c *urfave.Context) error {
 		given, err := exactArgs(c, args...)
 		if err != nil {
