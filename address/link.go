@@ -156,7 +156,8 @@ func findInterface(p netip.Prefix) (networkInterface, error) {
 			return nic, nic.checkCarrier()
 		}
 	}
-	return nic, fmt.Errorf("this host has no interface in the network %s; choose an address in one of its networks, or set address_command", p.Masked())
+	return nic, fmt.Errorf("this host has no interface in the network %s; "+
+		"choose an address in one of its networks, or set address_command", p.Masked())
 }
 
 // checkCarrier returns an error if the link is down. The kernel keeps the addresses of such a link.

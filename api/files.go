@@ -288,7 +288,8 @@ func filesWaitHandler(n Node, wait func(context.Context, cluster.FilesWait) erro
 				"standbys must be 1 or more, and timeout a duration of up to %s, such as 10s", maxWaitTimeout))
 			return
 		}
-		notActive := Errorf(http.StatusServiceUnavailable, CodeNotActive, "this node is not active, so files that are written here are not replicated")
+		notActive := Errorf(http.StatusServiceUnavailable, CodeNotActive,
+			"this node is not active, so files that are written here are not replicated")
 		if n.Mode() == cluster.Closed {
 			fail(w, notActive)
 			return

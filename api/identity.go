@@ -19,7 +19,8 @@ import (
 // better certificate by now.
 func (b Backend) refusal(c *tls.ConnectionState) (refused *Error, reconnect bool) {
 	if b.HasUntrustedCA != nil && b.HasUntrustedCA(c) {
-		return Errorf(http.StatusMisdirectedRequest, CodeForbidden, "the cluster's CA was replaced after this connection was opened; connect again"), true
+		return Errorf(http.StatusMisdirectedRequest, CodeForbidden,
+			"the cluster's CA was replaced after this connection was opened; connect again"), true
 	}
 	caller := b.Caller(c)
 	name := caller.Name

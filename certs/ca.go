@@ -119,7 +119,8 @@ func (d Dir) authority(now time.Time) (*x509.Certificate, crypto.Signer, error) 
 	case !ca.IsCA:
 		return nil, nil, fmt.Errorf("%s: %w: not a CA", d.CAFile(), ErrMismatch)
 	case now.After(ca.NotAfter):
-		return nil, nil, fmt.Errorf("the CA expired on %s; if this host's clock is right, run 'sudo understudy certs rotate --offline' on each manager",
+		return nil, nil, fmt.Errorf("the CA expired on %s; "+
+			"if this host's clock is right, run 'sudo understudy certs rotate --offline' on each manager",
 			ca.NotAfter.Format(time.DateOnly))
 	}
 	return ca, key, nil

@@ -15,7 +15,8 @@ import (
 
 // ErrMistyped means that a text is not a join token, or was copied incorrectly. A valid token of
 // another cluster decodes without an error.
-var ErrMistyped = errors.New("not a join token, or not copied in full: make sure that it is the whole word that 'understudy cluster token create' printed")
+var ErrMistyped = errors.New("not a join token, or not copied in full: " +
+	"make sure that it is the whole word that 'understudy cluster token create' printed")
 
 // A join token is the base32 encoding of a version byte, the ID, the secret, the CA's pin, and a
 // CRC-32 of all these.

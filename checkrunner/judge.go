@@ -149,7 +149,8 @@ func judgeStandby(v cluster.View, r Role) finding {
 	case !r.Streaming:
 		return finding{transient, "standby, not streaming from " + from}
 	case r.LagBytes > unhealthyLag:
-		return finding{transient, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here", cluster.FormatBytes(r.LagBytes), from)}
+		return finding{transient, fmt.Sprintf("replay is %s behind %s; look for a long query or a slow disk here",
+			cluster.FormatBytes(r.LagBytes), from)}
 	}
 	return finding{good, fmt.Sprintf("streaming from %s, timeline %d", from, r.Timeline)}
 }

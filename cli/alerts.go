@@ -15,7 +15,8 @@ func alertsCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "alerts", Usage: "test the hooks, mails and webhooks",
 		Subcommands: []*urfave.Command{
-			{Name: "test", Usage: "send a test message through each channel of this host", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(testAlerts),
+			{Name: "test", Usage: "send a test message through each channel of this host",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onMember(testAlerts),
 				UsageText: "understudy alerts test [--json]\n\n" +
 					"Hooks get the event Test. Run it on each host, because any of them may have to send alerts.\n\n" +
 					"example: understudy alerts test"},

@@ -43,7 +43,8 @@ func backupCommand() *urfave.Command {
 			{Name: "schedule", Usage: "show or change when backups and drills run, and show how they ended",
 				Flags: schedules, Action: onManager(scheduleBackups),
 				UsageText: "understudy backup schedule [--database SCHEDULE] [--files SCHEDULE] [--wal SCHEDULE] [--drill SCHEDULE]\n\n" +
-					"A SCHEDULE has the five fields of a crontab line, or looks like \"@every 15m\". Its times are in UTC,\nunless it begins with a zone.\n\n" +
+					"A SCHEDULE has the five fields of a crontab line, or looks like \"@every 15m\". Its times are in UTC,\n" +
+					"unless it begins with a zone.\n\n" +
 					"example: understudy backup schedule --database \"TZ=Europe/Berlin 30 3 * * *\" --files \"@every 5m\""},
 			{Name: "drill", Usage: "restore the newest backup beside the cluster, and compare the two", Action: onManager(drillBackups),
 				UsageText: "understudy backup drill\n\nexample: understudy backup drill"},

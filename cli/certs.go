@@ -163,7 +163,8 @@ func warnOfCertificate(w io.Writer, h *node.Host, now time.Time) {
 	name := h.Record.Node.Name
 	switch {
 	case now.Before(own.NotBefore):
-		fmt.Fprintf(w, "The certificate of %s is not valid before %s UTC. Check the clock of this host.\n", name, own.NotBefore.UTC().Format(time.DateTime))
+		fmt.Fprintf(w, "The certificate of %s is not valid before %s UTC. Check the clock of this host.\n",
+			name, own.NotBefore.UTC().Format(time.DateTime))
 	case now.Before(own.NotAfter):
 	case h.Record.Node.Kind != cluster.Manager:
 		fmt.Fprintf(w, "The certificate of %s expired on %s. Run 'understudy cluster nodes remove %s' on a manager, "+
@@ -286,7 +287,8 @@ func renewOffline(ctx context.Context, c *urfave.Context) error {
 	if extended, err := h.Certs.ExtendExpiredCA(); err != nil {
 		return fmt.Errorf("renew the certificate of %s: %w", h.Record.Node.Name, err)
 	} else if extended {
-		fmt.Fprintln(out(c), "The CA had expired, and is valid again with the same key. When all members are back, run 'understudy certs rotate --ca'.")
+		fmt.Fprintln(out(c), "The CA had expired, and is valid again with the same key. "+
+			"When all members are back, run 'understudy certs rotate --ca'.")
 	}
 	uses := []func(context.Context) error{membership.CertifyPostgres(h, pg.Access), membership.RestartConsul(h), membership.RegisterKey(h)}
 	now, err := membership.Renewal{Host: h, Uses: uses}.Renew(ctx)

@@ -86,7 +86,8 @@ func startCommand() *urfave.Command {
 func joinCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "join", Usage: "add this empty host to a cluster, as a standby, a runner or a witness", ArgsUsage: "[ADDRESS]...",
-		UsageText: "understudy cluster join [options] --token-file FILE [ADDRESS]...\n\nRun 'understudy cluster token create' on a manager to get a token.\n" +
+		UsageText: "understudy cluster join [options] --token-file FILE [ADDRESS]...\n\n" +
+			"Run 'understudy cluster token create' on a manager to get a token.\n" +
 			"ADDRESS is the IP address of any manager. With several, the command takes the first that answers.\n" +
 			"Without one, it looks for the cluster on the local network.\n\n" +
 			"example: understudy cluster join --cluster-host-ip 10.0.0.2 --cluster-node-name beta --token-file - 10.0.0.1\n" +

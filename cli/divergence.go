@@ -35,7 +35,8 @@ func divergenceCommand() *urfave.Command {
 					&urfave.StringFlag{Name: "output", Usage: "write to a new `FILE` (default: standard output)"}},
 				UsageText: "understudy divergence export [--format jsonl|sql] [--output FILE] ID\n\n" +
 					"example: understudy divergence export --format sql --output lost.sql 20261121T081500Z-beta-epoch5"},
-			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the transactions that have none", ArgsUsage: "ID",
+			{Name: "apply", Usage: "check an export for conflicts with the primary; with --yes, apply the transactions that have none",
+				ArgsUsage: "ID",
 				Flags: []urfave.Flag{jsonFlag(),
 					&urfave.BoolFlag{Name: "yes", Usage: "apply the changes (default: a dry run, which locks the same rows)"},
 					&urfave.BoolFlag{Name: "allow-broken-references",

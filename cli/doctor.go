@@ -164,7 +164,8 @@ func judgeLandlock(h *node.Host, hasLandlock bool) []finding {
 		Text: "this host has no Landlock, so the application's user or a database superuser can get any file of the host into a backup; " +
 			"if the repository is a directory, that superuser can also make restic rename files, and may become root; " +
 			"and whoever shares that directory can delete the database through a link, unless it is mounted with nosymfollow",
-		Remedy: "Boot a kernel that lists landlock in /sys/kernel/security/lsm, such as Debian's. In a container, also allow the system calls landlock_*.",
+		Remedy: "Boot a kernel that lists landlock in /sys/kernel/security/lsm, such as Debian's. " +
+			"In a container, also allow the system calls landlock_*.",
 	}}
 }
 
@@ -205,7 +206,8 @@ func judgeDependencies(unit string, wants []string, postgres string) []finding {
 	}
 	return []finding{{
 		Result: "advice",
-		Text:   "each start of " + unit + " also starts PostgreSQL, even in a pause. Before you stop PostgreSQL, switch maintenance on and stop that unit.",
+		Text: "each start of " + unit + " also starts PostgreSQL, even in a pause. " +
+			"Before you stop PostgreSQL, switch maintenance on and stop that unit.",
 	}}
 }
 

@@ -39,7 +39,8 @@ func runDrill(c *urfave.Context, m *member, _ []string) error {
 		}
 	}
 	report, err := drill.Run(ctx, drill.Options{
-		Nodes: m.peers, Registry: retryingReader{m.reg}, DSN: m.drillDSN, To: c.String("to"), Why: "a drill, " + handOverReason(), Step: newProgress(c).Step,
+		Nodes: m.peers, Registry: retryingReader{m.reg}, DSN: m.drillDSN,
+		To: c.String("to"), Why: "a drill, " + handOverReason(), Step: newProgress(c).Step,
 	})
 	if len(report.Legs) == 0 {
 		return err

@@ -24,7 +24,8 @@ func filesCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "files", Usage: "manage the synced folders: status, versions, conflicts and held removals",
 		Subcommands: []*urfave.Command{
-			{Name: "status", Usage: "show what each node lacks, and what needs your decision", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showFiles),
+			{Name: "status", Usage: "show what each node lacks, and what needs your decision",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onMember(showFiles),
 				UsageText: "understudy files status [--json]\n\nexample: understudy files status"},
 			{Name: "wait", Usage: "wait until standbys have everything that was written on the active node so far", Action: onMember(waitFiles),
 				Flags: []urfave.Flag{
@@ -45,7 +46,8 @@ func filesCommand() *urfave.Command {
 			{Name: "conflicts", Usage: "list the files that two nodes changed independently",
 				Flags: []urfave.Flag{jsonFlag()}, Action: onManager(listConflicts),
 				UsageText: "understudy files conflicts [--json]\n\nexample: understudy files conflicts"},
-			{Name: "confirm", Usage: "let a held removal of many files reach the other nodes", ArgsUsage: "FOLDER", Action: onManager(decideRemoval, "FOLDER"),
+			{Name: "confirm", Usage: "let a held removal of many files reach the other nodes",
+				ArgsUsage: "FOLDER", Action: onManager(decideRemoval, "FOLDER"),
 				UsageText: "understudy files confirm FOLDER\n\nexample: understudy files confirm /srv/app/files"},
 			{Name: "refuse", Usage: "undo a held removal: the active node fetches the files again", ArgsUsage: "FOLDER",
 				Action:    onManager(decideRemoval, "FOLDER"),

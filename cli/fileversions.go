@@ -138,7 +138,8 @@ func printSkipped(w io.Writer, path cluster.FilePath, skipped []cluster.FileVers
 }
 
 // printOverwritten names the restored files of which the active node has kept a new version.
-func (m *member) printOverwritten(c *urfave.Context, on cluster.Node, path cluster.FilePath, before []cluster.FileVersion, restored map[cluster.FilePath]bool) {
+func (m *member) printOverwritten(c *urfave.Context, on cluster.Node, path cluster.FilePath,
+	before []cluster.FileVersion, restored map[cluster.FilePath]bool) {
 	if len(restored) == 0 {
 		return
 	}

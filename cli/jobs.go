@@ -32,12 +32,14 @@ func jobsCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "jobs", Usage: "run and watch the jobs that understudy.yaml declares",
 		Subcommands: []*urfave.Command{
-			{Name: "list", Usage: "list the declared jobs, with their schedules and counts", Flags: []urfave.Flag{jsonFlag()}, Action: onMember(listJobs),
+			{Name: "list", Usage: "list the declared jobs, with their schedules and counts",
+				Flags: []urfave.Flag{jsonFlag()}, Action: onMember(listJobs),
 				UsageText: "understudy jobs list [--json]\n\nexample: understudy jobs list"},
 			{Name: "run", Usage: "enqueue a job, and print its ID", ArgsUsage: "NAME [PARAMETER=VALUE...]", Action: runJob,
 				Flags: []urfave.Flag{jsonFlag(), &urfave.BoolFlag{Name: "wait", Usage: "print the job's output instead, and fail if the job fails"},
 					&urfave.StringFlag{Name: "key", Usage: "enqueue nothing if a job of this name has this `KEY` already"}},
-				UsageText: "understudy jobs run NAME [--wait] [--key KEY] [PARAMETER=VALUE...]\n\nexample: understudy jobs run reminders --wait days=3"},
+				UsageText: "understudy jobs run NAME [--wait] [--key KEY] [PARAMETER=VALUE...]\n\n" +
+					"example: understudy jobs run reminders --wait days=3"},
 			{Name: "logs", Usage: "print the output of a job, wherever it runs", ArgsUsage: "ID", Action: onMember(showJobLogs, "ID"),
 				Flags:     []urfave.Flag{&urfave.BoolFlag{Name: "follow", Aliases: []string{"f"}, Usage: "continue until the job has ended"}},
 				UsageText: "understudy jobs logs ID [--follow]\n\nexample: understudy jobs logs 17 --follow"},
@@ -47,7 +49,8 @@ func jobsCommand() *urfave.Command {
 				Flags: []urfave.Flag{jsonFlag(), &urfave.StringFlag{Name: "name", Usage: "only jobs of this `NAME`"},
 					&urfave.StringFlag{Name: "state", Usage: "only jobs in this `STATE`: waiting, running, succeeded, failed or canceled"},
 					&urfave.IntFlag{Name: "limit", Value: 20, Usage: "list at most `N` jobs"}},
-				UsageText: "understudy jobs history [--name NAME] [--state STATE] [--limit N] [--json]\n\nexample: understudy jobs history --state failed"},
+				UsageText: "understudy jobs history [--name NAME] [--state STATE] [--limit N] [--json]\n\n" +
+					"example: understudy jobs history --state failed"},
 		},
 	}
 }

@@ -162,7 +162,8 @@ func withVotersHint(err error, v cluster.VerdictReport) error {
 	if len(v.Missing) > 0 {
 		silent = ", but Consul may count the vote of a removed node, so start " + strings.Join(v.Missing, " and ") + " too"
 	}
-	return fmt.Errorf("%w\nMost voters answer (%s)%s. Check 'systemctl status understudy-consul' on them. If it runs there, restart it on one after the other. "+
+	return fmt.Errorf("%w\nMost voters answer (%s)%s. Check 'systemctl status understudy-consul' on them. "+
+		"If it runs there, restart it on one after the other. "+
 		"If that does not help, see \"Consul's data was deleted\" in docs/guides/troubleshooting.md", err, strings.Join(v.Reached, ", "), silent)
 }
 

@@ -76,15 +76,17 @@ func nodesCommand() *urfave.Command {
 				UsageText: "understudy cluster nodes get [--json] NAME\n\nexample: understudy cluster nodes get alpha"},
 			{Name: "update", Usage: "change the options of one member; an empty value restores the cluster's value", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{optionsFlag()}, Action: updateNode,
-				UsageText: "understudy cluster nodes update --options OPTIONS NAME\n\nexample: understudy cluster nodes update --options priority=200 alpha"},
+				UsageText: "understudy cluster nodes update --options OPTIONS NAME\n\n" +
+					"example: understudy cluster nodes update --options priority=200 alpha"},
 			{Name: "remove", Usage: "remove a member permanently; an active node hands over first", ArgsUsage: "NAME",
 				Flags: []urfave.Flag{
 					&urfave.BoolFlag{Name: "force",
 						Usage: "remove the node even if no other node can take over or has all commits, or if commits stop"},
 					&urfave.BoolFlag{Name: "rotate-keys", Usage: "then replace the CA and the gossip key, for a host that is lost or not trusted"},
 					skipFilesFlag(), timeoutFlag(120 * time.Second)},
-				Action:    onManager(removeNode, "NAME"),
-				UsageText: "understudy cluster nodes remove [--force] [--rotate-keys] [--skip-files] NAME\n\nexample: understudy cluster nodes remove gamma"},
+				Action: onManager(removeNode, "NAME"),
+				UsageText: "understudy cluster nodes remove [--force] [--rotate-keys] [--skip-files] NAME\n\n" +
+					"example: understudy cluster nodes remove gamma"},
 			waitCommand(),
 		},
 	}
@@ -140,7 +142,8 @@ func printNodes(w io.Writer, rows []nodeRow) {
 			fmt.Fprintf(w, "\nElections avoid %s: %s.\n", r.Name, cluster.OneLine(r.Warning))
 		}
 		if len(r.PendingRestart) > 0 {
-			fmt.Fprintf(w, "\nPending restart on %s, for %s; see 'understudy postgres show'.\n", r.Name, cluster.OneLine(strings.Join(r.PendingRestart, ", ")))
+			fmt.Fprintf(w, "\nPending restart on %s, for %s; see 'understudy postgres show'.\n",
+				r.Name, cluster.OneLine(strings.Join(r.PendingRestart, ", ")))
 		}
 	}
 	printAppNotes(w, rows)

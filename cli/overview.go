@@ -74,7 +74,8 @@ func (m *member) uncheckedOverview(ctx context.Context) (o overview, err error) 
 	}
 	names := slices.Sorted(maps.Keys(o.view.Nodes))
 	o.rows = make([]nodeRow, len(names))
-	o.snapshot = health.Snapshot{At: time.Now(), Self: m.host.Record.Node.Name, View: o.view, CutOff: o.cutOff, Nodes: make([]health.Node, len(names))}
+	o.snapshot = health.Snapshot{At: time.Now(), Self: m.host.Record.Node.Name,
+		View: o.view, CutOff: o.cutOff, Nodes: make([]health.Node, len(names))}
 	var asking sync.WaitGroup
 	for i, name := range names {
 		asking.Go(func() {

@@ -183,7 +183,8 @@ func printPlan(w io.Writer, p restore.Plan, inCluster bool) {
 		fmt.Fprintln(w, "Lost:      every commit after the end of the WAL archive")
 	}
 	if n := len(p.Files); n > 0 && p.Files[n-1].At.Equal(p.At) && !p.Before.Unarchived && p.LastArchived.After(p.At) {
-		fmt.Fprintf(w, "           WAL was archived until %s. --at now keeps its commits, but no backup has their files.\n", formatTime(p.LastArchived))
+		fmt.Fprintf(w, "           WAL was archived until %s. --at now keeps its commits, but no backup has their files.\n",
+			formatTime(p.LastArchived))
 	}
 	fmt.Fprintf(w, "Database:  backup %s (%s), and the WAL since %s\n", p.Base.ID, cluster.FormatBytes(p.Base.Size), formatTime(p.Base.Ended))
 	if p.Base.DamagedPages {
@@ -228,7 +229,8 @@ func printUnarchived(w io.Writer, p restore.Plan, inCluster bool) {
 		fmt.Fprintln(w, "           Any commits in between are missing, so rows may refer to files that are gone.")
 	}
 	if p.Consistent.ID != "" {
-		fmt.Fprintf(w, "           Last consistent point, without the later files and commits: --at %s\n", p.Consistent.At.Local().Format(time.RFC3339))
+		fmt.Fprintf(w, "           Last consistent point, without the later files and commits: --at %s\n",
+			p.Consistent.At.Local().Format(time.RFC3339))
 	}
 }
 

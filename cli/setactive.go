@@ -17,7 +17,8 @@ import (
 func setActiveCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "set-active", Usage: "hand over to another node", ArgsUsage: "NAME",
-		UsageText: "understudy cluster set-active [--timeout 60s] [--skip-files] [--allow-data-loss] NAME\n\nexample: understudy cluster set-active beta",
+		UsageText: "understudy cluster set-active [--timeout 60s] [--skip-files] [--allow-data-loss] NAME\n\n" +
+			"example: understudy cluster set-active beta",
 		Flags: []urfave.Flag{timeoutFlag(60 * time.Second), skipFilesFlag(),
 			&urfave.BoolFlag{Name: "allow-data-loss",
 				Usage: "if no node is active and none can be elected, promote NAME even if it lacks acknowledged commits"}},

@@ -33,7 +33,8 @@ func snapshotCommand() *urfave.Command {
 func createSnapshot(c *urfave.Context, h *restore.Host, args []string) error {
 	m, err := h.CreateSnapshot(c.Context, args[0])
 	if err == nil {
-		fmt.Fprintf(out(c), "%s holds the database of PostgreSQL %d, and %s and directories.\n", args[0], m.Postgres, cluster.Plural(len(m.Files), "file"))
+		fmt.Fprintf(out(c), "%s holds the database of PostgreSQL %d, and %s and directories.\n",
+			args[0], m.Postgres, cluster.Plural(len(m.Files), "file"))
 	}
 	return err
 }

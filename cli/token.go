@@ -102,7 +102,8 @@ func createToken(c *urfave.Context) error {
 	}{id, token, t.Expires, m.host.Record.Node.Address}
 	return show(c, created, func(w io.Writer) {
 		fmt.Fprintln(w, token)
-		fmt.Fprintf(c.App.ErrWriter, "Keep this token secret. On the new host, run this command and paste the token:\n  %s\n", joinHint(t, created.Address))
+		fmt.Fprintf(c.App.ErrWriter, "Keep this token secret. On the new host, run this command and paste the token:\n  %s\n",
+			joinHint(t, created.Address))
 	})
 }
 

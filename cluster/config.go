@@ -110,7 +110,8 @@ func CompareConfig(own, active []ConfigStatus, needsAll bool) (all []ConfigCompa
 	for _, s := range active {
 		revisions[s.Path] = s.Revision
 		if needsAll && !slices.ContainsFunc(own, func(o ConfigStatus) bool { return o.Path == s.Path }) {
-			all = append(all, ConfigComparison{Path: s.Path, Reason: "its understudy.yaml lacks this path, or its handler-runner has not read it yet"})
+			all = append(all, ConfigComparison{Path: s.Path,
+				Reason: "its understudy.yaml lacks this path, or its handler-runner has not read it yet"})
 		}
 	}
 	for _, s := range own {

@@ -125,7 +125,8 @@ func (t tree) checkParent(dir string) error {
 
 func (t tree) checkFolder(dir string, f cluster.ConfigFile) error {
 	if !t.accounts.isRoot(f.Owner) || f.Mode&0o022 != 0 {
-		return fmt.Errorf("users other than root can write to the folder %s; give it to root and run 'chmod go-w' on it, or list it under files: instead", dir)
+		return fmt.Errorf("users other than root can write to the folder %s; "+
+			"give it to root and run 'chmod go-w' on it, or list it under files: instead", dir)
 	}
 	return nil
 }
@@ -141,7 +142,8 @@ func (t tree) checkFile(f cluster.ConfigFile) error {
 	case f.Type == cluster.ConfigLink && f.Name == ".":
 		return fmt.Errorf("%s is a symbolic link; write the real path in understudy.yaml", path)
 	case f.Type == cluster.ConfigLink && !t.accounts.isRoot(f.Owner):
-		return fmt.Errorf("the symbolic link %s belongs to %s, not to root; check where it points, and run 'chown -h root' on it or delete it", path, f.Owner)
+		return fmt.Errorf("the symbolic link %s belongs to %s, not to root; "+
+			"check where it points, and run 'chown -h root' on it or delete it", path, f.Owner)
 	case f.Type != cluster.ConfigLink && f.Type != cluster.ConfigRegular:
 		return fmt.Errorf("%s is not a file, a folder or a symbolic link; move it away", path)
 	}

@@ -40,7 +40,8 @@ func (c *Cluster) Install(ctx context.Context, n Node) error {
 
 func (c *Cluster) install(ctx context.Context, n Node) error {
 	if len(n.Root) > longestRoot {
-		return fmt.Errorf("%w: the path %s is longer than %d bytes, too long for the sockets below it; choose a shorter --dir", ErrUsage, n.Root, longestRoot)
+		return fmt.Errorf("%w: the path %s is longer than %d bytes, too long for the sockets below it; choose a shorter --dir",
+			ErrUsage, n.Root, longestRoot)
 	}
 	major, err := postgresMajor(ctx, c.PostgresBin)
 	if err != nil {
@@ -192,7 +193,8 @@ func findPostgres(debian string) (string, error) {
 	}
 	initdb, err := exec.LookPath("initdb")
 	if err != nil {
-		return "", fmt.Errorf("find PostgreSQL: version %d or newer is neither in %s nor on PATH; install the package postgresql", pgrepl.MinMajor, debian)
+		return "", fmt.Errorf("find PostgreSQL: version %d or newer is neither in %s nor on PATH; "+
+			"install the package postgresql", pgrepl.MinMajor, debian)
 	}
 	return filepath.Dir(initdb), nil
 }

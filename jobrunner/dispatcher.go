@@ -104,7 +104,8 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 			continue
 		}
 		if err = d.queue.Advance(ctx, j.Name, now, run); err == nil && !run && last.Before(now) {
-			d.journal(cluster.EventJob, d.lease.epoch, fmt.Sprintf("job %s has missed its run at %s, and skips it", j.Name, next.Format(time.RFC3339)), nil)
+			d.journal(cluster.EventJob, d.lease.epoch,
+				fmt.Sprintf("job %s has missed its run at %s, and skips it", j.Name, next.Format(time.RFC3339)), nil)
 		}
 		last = now
 	}
@@ -166,7 +167,8 @@ func (d *dispatcher) start(ctx context.Context, job queue.Delivery, declared con
 // adopt follows an attempt that was started earlier, perhaps by another node.
 func (d *dispatcher) adopt(ctx context.Context, job queue.Delivery, declared config.Job, record queue.Record) error {
 	last := record.Attempts[len(record.Attempts)-1]
-	f := &follower{dispatcher: d, job: job, giveUp: time.Now().Add(declared.Timeout + giveUpAfter), token: last.Token, node: d.view.Load().Nodes[last.Node],
+	f := &follower{dispatcher: d, job: job, giveUp: time.Now().Add(declared.Timeout + giveUpAfter),
+		token: last.Token, node: d.view.Load().Nodes[last.Node],
 		have: jobs.Follow{Offset: record.Offset, Progress: record.Progress.Checksum()}}
 	f.node.Name = last.Node // it may have been removed
 	f.granted, f.resumable = d.lease.formerGrant(f.node), declared.Resumable

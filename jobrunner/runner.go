@@ -55,7 +55,8 @@ type Runner struct {
 // New returns the Runner of a host.
 func New(host *node.Host, journal Journal) (*Runner, error) {
 	peers, err := host.Peers()
-	r := &Runner{host: host, self: host.Record.Node, peers: peers, journal: journal, local: newExecutors(host), stat: os.Stat, elected: make(chan struct{}, 1)}
+	r := &Runner{host: host, self: host.Record.Node, peers: peers, journal: journal,
+		local: newExecutors(host), stat: os.Stat, elected: make(chan struct{}, 1)}
 	r.view.Store(&cluster.View{})
 	r.problem.Store(new(""))
 	return r, err

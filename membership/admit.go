@@ -127,7 +127,8 @@ func (a Admitter) add(ctx context.Context, admission *registry.Client, view clus
 	if m, ok := view.Nodes[n.Name]; ok {
 		if m.Key != n.Key || m.Ports != n.Ports {
 			return api.Errorf(http.StatusConflict, api.CodeNameTaken,
-				"%s is already a member, with another key or other ports; remove it with 'understudy cluster nodes remove', and join with a new token", n.Name)
+				"%s is already a member, with another key or other ports; "+
+					"remove it with 'understudy cluster nodes remove', and join with a new token", n.Name)
 		}
 		return nil
 	}

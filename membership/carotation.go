@@ -83,7 +83,8 @@ func (s CARotation) checkNotBegun(view cluster.View, has map[string]certs.Truste
 		switch {
 		case len(has[name].CAs) < 2:
 		case view.Nodes[name].Kind == cluster.Manager:
-			return fmt.Errorf("another manager began a rotation of the CA, which %s knows of and this node does not; repeat the command on %s", name, name)
+			return fmt.Errorf("another manager began a rotation of the CA, which %s knows of and this node does not; "+
+				"repeat the command on %s", name, name)
 		default:
 			return fmt.Errorf("%s trusts a CA that this node does not know; %s", name, certs.SeeOtherCA)
 		}

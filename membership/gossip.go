@@ -89,7 +89,8 @@ func (r GossipRotation) checkReachable(ctx context.Context, view cluster.View) e
 		}
 	}
 	if len(away) > 0 {
-		return fmt.Errorf("%w: %s; start it, or remove it with 'understudy cluster nodes remove', and repeat the command", ErrUnreachableMember, strings.Join(away, ", "))
+		return fmt.Errorf("%w: %s; start it, or remove it with 'understudy cluster nodes remove', and repeat the command",
+			ErrUnreachableMember, strings.Join(away, ", "))
 	}
 	return r.onlyMembers(ctx, view)
 }

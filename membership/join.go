@@ -153,7 +153,8 @@ func (j *joining) check(ctx context.Context) error {
 	if err == nil && j.h.Record.Node.Kind.HasDatabase() {
 		var what string
 		if what, err = j.ownData(ctx); what != "" {
-			obstacles = append(obstacles, "its PostgreSQL holds "+what+"; joining would replace it. Back it up, create an empty database, and join again")
+			obstacles = append(obstacles,
+				"its PostgreSQL holds "+what+"; joining would replace it. Back it up, create an empty database, and join again")
 		}
 	}
 	if len(obstacles) > 0 {
@@ -245,7 +246,8 @@ func (j *joining) checkClock(ctx context.Context) error {
 		return fmt.Errorf("%w: %s; correct this clock ('timedatectl set-ntp true') or that of %s, and repeat the command",
 			ErrClock, describeOffset(apart, j.contact), j.contact)
 	case sure > election.ClockSkew:
-		j.progress(describeOffset(apart, j.contact) + "; correct it ('timedatectl set-ntp true'): after a partition, the clocks decide which node wrote last")
+		j.progress(describeOffset(apart, j.contact) + "; correct it ('timedatectl set-ntp true'): " +
+			"after a partition, the clocks decide which node wrote last")
 	}
 	return nil
 }

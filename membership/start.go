@@ -201,7 +201,8 @@ func (s starting) record(ctx context.Context, o cluster.Options) error {
 		return err
 	}
 	if view.Info.ID != info.ID {
-		return fmt.Errorf("Consul on this host holds another cluster, %s; check whether its data directory is left over from that cluster", view.Info.ID)
+		return fmt.Errorf("Consul on this host holds another cluster, %s; "+
+			"check whether its data directory is left over from that cluster", view.Info.ID)
 	}
 	s.h.Record.Info = *view.Info
 	if err := reg.Store.AddNode(ctx, s.h.Record.Node); err != nil {
@@ -210,7 +211,8 @@ func (s starting) record(ctx context.Context, o cluster.Options) error {
 	if view.Elected.Epoch > 0 {
 		return nil
 	}
-	first := cluster.Assignment{Node: s.h.Record.Node.Name, Epoch: 1, Reason: "the cluster is started on it", By: "cluster start", At: time.Now().UTC()}
+	first := cluster.Assignment{Node: s.h.Record.Node.Name, Epoch: 1,
+		Reason: "the cluster is started on it", By: "cluster start", At: time.Now().UTC()}
 	_, err = reg.Store.SetElected(ctx, view, first)
 	return err
 }

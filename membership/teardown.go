@@ -158,7 +158,8 @@ func mayTearDown(ctx context.Context, h *node.Host, force bool) error {
 		view, err = registry.RetryRead(ctx, reg.Store.View)
 	}
 	if err != nil {
-		return fmt.Errorf("list the other members: %w; if this node was removed, or their hosts are permanently lost, add --force to skip this check", err)
+		return fmt.Errorf("list the other members: %w; "+
+			"if this node was removed, or their hosts are permanently lost, add --force to skip this check", err)
 	}
 	return checkIsLast(view, h.Record.Node.Name)
 }

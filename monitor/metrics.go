@@ -37,8 +37,10 @@ func newMetrics(host *node.Host) *metrics {
 		return prometheus.HistogramOpts{Namespace: "understudy", Name: name, Help: help, ConstLabels: m.labels,
 			Buckets: []float64{.025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}}
 	}
-	m.steps = prometheus.NewHistogramVec(histogram("failover_step_duration_seconds", "Time of each step by which this node became active."), []string{"step"})
-	m.outage = prometheus.NewHistogram(histogram("failover_duration_seconds", "Time from the first sign of a change until this node accepted writes."))
+	m.steps = prometheus.NewHistogramVec(histogram("failover_step_duration_seconds",
+		"Time of each step by which this node became active."), []string{"step"})
+	m.outage = prometheus.NewHistogram(histogram("failover_duration_seconds",
+		"Time from the first sign of a change until this node accepted writes."))
 	for _, step := range timedSteps {
 		m.steps.WithLabelValues(step)
 	}

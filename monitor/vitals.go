@@ -85,7 +85,8 @@ func (v *vitals) watchBackups(ctx context.Context, reg *registry.Client) {
 		case err == nil:
 			v.backups.Store(new(state.Report(v.host.Config.Backup != nil, time.Now())))
 		case errors.Is(err, registry.ErrRefused) && v.host.Config.Backup != nil:
-			v.backups.Store(&cluster.BackupReport{Configured: true, Problem: "this node joined before there were backups; remove it and join it again"})
+			v.backups.Store(&cluster.BackupReport{Configured: true,
+				Problem: "this node joined before there were backups; remove it and join it again"})
 		}
 	}
 }

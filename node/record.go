@@ -41,7 +41,8 @@ func (r Record) IsTearingDown() bool { return r.Command == "teardown" && r.Membe
 var ErrTearingDown = errors.New("an unfinished 'understudy cluster teardown' is on this host; repeat that command to finish it")
 
 // ErrNotMember means that the host has neither started nor joined a cluster.
-var ErrNotMember = errors.New("this host is not a member of a cluster; create one with 'understudy cluster start', or join one with 'understudy cluster join'")
+var ErrNotMember = errors.New("this host is not a member of a cluster; " +
+	"create one with 'understudy cluster start', or join one with 'understudy cluster join'")
 
 // ErrLostState means that the host was a member, and its record is gone. Its cluster may be alive.
 var ErrLostState = errors.New("this host has lost its state: it was a member of a cluster, but /var/lib/understudy/membership.json is missing. " +

@@ -196,7 +196,8 @@ func (c Observation) judge(now time.Time, after time.Duration, before Judgement)
 	case removed > 0:
 		return j.as(cluster.Isolated, answer+", and "+cluster.ErrRemoved.Error())
 	}
-	return j.minorityOrIsolated(c, before, reached <= 1 && refused == 0, fmt.Sprintf("for at least %s Consul has had no leader and %s", after, answer))
+	return j.minorityOrIsolated(c, before, reached <= 1 && refused == 0,
+		fmt.Sprintf("for at least %s Consul has had no leader and %s", after, answer))
 }
 
 // bootWaitReason says why a host waits after its boot. A removed node must not be told to serve.

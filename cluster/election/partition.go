@@ -147,9 +147,11 @@ func MinorityWins(mode cluster.HealMode, majority, minority Answer) (bool, strin
 	case minority.LastWrite.At.IsZero():
 		return false, "nothing was written on " + minority.Node
 	case minority.wasBehind(majority) && majority.LastWrite.Recycled:
-		return false, fmt.Sprintf("%s may have been outdated before it was cut off, and %s no longer has the WAL that would tell", minority.Node, majority.Node)
+		return false, fmt.Sprintf("%s may have been outdated before it was cut off, and %s no longer has the WAL that would tell",
+			minority.Node, majority.Node)
 	case minority.wasBehind(majority):
-		return false, fmt.Sprintf("%s was outdated before it was cut off: it lacks the commits since %s", minority.Node, formatTime(majority.LastWrite.First))
+		return false, fmt.Sprintf("%s was outdated before it was cut off: it lacks the commits since %s",
+			minority.Node, formatTime(majority.LastWrite.First))
 	case minority.wasDownWhileWritten(majority):
 		return false, fmt.Sprintf("%s is outdated: its minority had no primary from %s on, while %s took writes",
 			minority.Node, formatTime(minority.outage().From), majority.Node)

@@ -141,7 +141,8 @@ func (j *judge) cluster() {
 		network = "This does not heal by itself. See \"A host is from before a new CA\" in docs/guides/troubleshooting.md."
 	}
 	if strings.HasSuffix(j.CutOff, cluster.ErrRemoved.Error()) {
-		network = "The node leaves by itself if it reaches Consul. Otherwise see \"If a removed host cannot learn of its removal\" in docs/guides/remove.md."
+		network = "The node leaves by itself if it reaches Consul. " +
+			"Otherwise see \"If a removed host cannot learn of its removal\" in docs/guides/remove.md."
 	}
 	switch serving := j.ServingMinority(); {
 	case j.CutOff != "" && serving != "":
@@ -214,7 +215,8 @@ func (j *judge) protection() {
 	case mode != cluster.Async && settings.AsyncCommits != "":
 		j.add(Unprotected, "", Critical, "Run that statement as a superuser. After ALTER SYSTEM, reload PostgreSQL. "+
 			"After ALTER ROLE or ALTER DATABASE, restart the application: its open sessions keep the old value. Or set the option sync_mode=async.",
-			"synchronous_commit lets commits skip the standbys, so a failover can lose them; end that on %s with: %s", j.active, settings.AsyncCommits)
+			"synchronous_commit lets commits skip the standbys, so a failover can lose them; "+
+				"end that on %s with: %s", j.active, settings.AsyncCommits)
 	}
 }
 
@@ -242,10 +244,12 @@ func (j *judge) address() {
 			j.add(Address, n.Name, j.severityOn(n), "Make address: the same in understudy.yaml of all managers; see docs/guides/address.md.",
 				"clients cannot reach %s while it is active, because it lacks 'address: %s'", n.Name, all.Address)
 		case needsCommand && reports[n.Name].ByCommand == cluster.No: // it would seem to hold the address
-			j.add(Address, n.Name, j.severityOn(n), "Set address_command: in understudy.yaml of all managers or of none. Then restart understudy-address-keeper on each.",
+			j.add(Address, n.Name, j.severityOn(n), "Set address_command: in understudy.yaml of all managers or of none. "+
+				"Then restart understudy-address-keeper on each.",
 				"clients may not reach %s while it is active, because it runs without the address_command that another manager has", n.Name)
 		case n.Name == j.active && a.Address != "" && !a.Held:
-			j.add(Address, n.Name, Critical, remedy, "%s is active but does not hold the address %s: %s", n.Name, a.Address, cmp.Or(a.Problem, "it is waiting"))
+			j.add(Address, n.Name, Critical, remedy, "%s is active but does not hold the address %s: %s",
+				n.Name, a.Address, cmp.Or(a.Problem, "it is waiting"))
 		case a.Problem != "":
 			j.add(Address, n.Name, Warning, remedy, "%s has a problem with the address: %s", n.Name, a.Problem)
 		}
@@ -266,7 +270,8 @@ func (j *judge) backups() {
 	lacksSection := func(r cluster.BackupReport) bool { return !r.Configured && r.Problem != "" }
 	for _, n := range j.Nodes {
 		if n.Kind == cluster.Manager && lacksSection(n.Report.Vitals.Backups) && !lacksSection(report) {
-			j.add(Backup, n.Name, Warning, "Copy that section from "+j.active+". Then restart understudy-backup-runner and understudy-monitor on "+n.Name+".",
+			j.add(Backup, n.Name, Warning,
+				"Copy that section from "+j.active+". Then restart understudy-backup-runner and understudy-monitor on "+n.Name+".",
 				"%s has not read a section backup in its understudy.yaml, so backups would end after a failover to it", n.Name)
 		}
 	}
@@ -275,7 +280,8 @@ func (j *judge) backups() {
 			"the last backup has found damaged pages in the database on %s", report.DamagedOn).addCauses("pages")
 	}
 	if report.FilesFailedVerify { // it can last for days, and must not hide that backups fail or recover
-		j.add(BackupDrill, "", Warning, backups.DamagedFilesRemedy+".", "the backups of files have failed their last verification").addCauses("verification")
+		j.add(BackupDrill, "", Warning, backups.DamagedFilesRemedy+".",
+			"the backups of files have failed their last verification").addCauses("verification")
 	}
 	if report.DrillProblem != "" {
 		j.add(BackupDrill, "", Warning, "Run 'understudy backup create', and then 'understudy backup drill'. "+
@@ -323,7 +329,8 @@ func (j *judge) database(n Node) {
 			"after a failover to %s, commits would skip the standbys; prevent that there with: %s", n.Name, fix).addCauses("synchronous_commit")
 	}
 	if readOnly(n) == "on" && slices.ContainsFunc(j.Nodes, func(other Node) bool { return readOnly(other) == "off" }) {
-		j.add(Config, n.Name, Warning, "Remove that setting there, with ALTER SYSTEM RESET or from its file, and reload PostgreSQL. A standby is read-only without it.",
+		j.add(Config, n.Name, Warning, "Remove that setting there, with ALTER SYSTEM RESET or from its file, and reload PostgreSQL. "+
+			"A standby is read-only without it.",
 			"%s refuses writes while it is active, because %s is on there", n.Name, cluster.ReadOnlySetting).addCauses(cluster.ReadOnlySetting)
 	}
 	if r.Incompatible {

@@ -66,7 +66,8 @@ func (j *judge) storage(n Node) {
 func (j *judge) configFile(n Node) {
 	v := n.Report.Vitals
 	if v.ConfigProblem != "" {
-		j.add(Config, n.Name, Warning, "Repair it before that host or a daemon restarts. 'understudy doctor' there names an invalid line or a missing drop-in.",
+		j.add(Config, n.Name, Warning, "Repair it before that host or a daemon restarts. "+
+			"'understudy doctor' there names an invalid line or a missing drop-in.",
 			"understudy.yaml on %s %s, so the daemons would not work after a restart", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
 	}
 	if n.Kind == cluster.Manager && v.StatusPort != 0 && v.StatusPort != n.Ports.Status {
@@ -162,7 +163,8 @@ func (j *judge) daemons(n Node) {
 	if n.Report.Vitals.At.IsZero() {
 		down(MonitorDown)
 	} else if !n.Report.Vitals.HasConsul && !j.IsStale() && !agentDown {
-		j.add(Daemon, n.Name, Warning, "Check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts, and 'journalctl -u understudy-consul' there.",
+		j.add(Daemon, n.Name, Warning,
+			"Check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts, and 'journalctl -u understudy-consul' there.",
 			"%s cannot read Consul, so the next failover may fail", n.Name).addCauses("consul")
 	}
 	if closed := limitList(n.Report.Vitals.ClosedPorts); len(closed) > 0 {

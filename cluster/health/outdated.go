@@ -95,7 +95,8 @@ func (s Snapshot) outdatedRemedy(n Node) string {
 		others := slices.DeleteFunc(s.newestManagers(), func(m Node) bool { return m.Name == m.Report.Elected })
 		return mixedAdvice(serving, slices.MinFunc(others, func(x, y Node) int { return x.Report.ElectedAt.Compare(y.Report.ElectedAt) }))
 	case s.HasTwoHistories():
-		return fmt.Sprintf("Choose a manager that was not reverted; understudy cannot tell: %s. Keep clients away, and run pg_dump on each side. %s",
+		return fmt.Sprintf("Choose a manager that was not reverted; understudy cannot tell: %s. "+
+			"Keep clients away, and run pg_dump on each side. %s",
 			describeElections(s.newestManagers()), forceAdvice(serving, "NAME"))
 	case serving != "" && serving != n.Name:
 		return fmt.Sprintf("Keep clients away from %s, and run pg_dump there. %s", serving, forceAdvice(serving, n.Name))

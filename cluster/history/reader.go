@@ -213,7 +213,8 @@ func (r *reader) finish() {
 	case r.From == "":
 		r.Why = "no node was active before"
 	default:
-		r.Why = cmp.Or(r.peerCause, prefixed(r.From+": ", r.ownCause), prefixed(r.From+" began a hand-over but elected no successor: ", r.handOver.Why),
+		r.Why = cmp.Or(r.peerCause, prefixed(r.From+": ", r.ownCause),
+			prefixed(r.From+" began a hand-over but elected no successor: ", r.handOver.Why),
 			"no event shows why "+r.From+" is no longer active")
 	}
 	if !r.first.IsZero() {

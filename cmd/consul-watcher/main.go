@@ -167,7 +167,8 @@ func fence(ctx context.Context, f node.Fence, units node.Units, pg server, stopp
 	timer.Stop()
 	if err != nil {
 		signal()
-		log.errorOnce("node not fenced: the lease is over, and the unit manager does not kill PostgreSQL; stop PostgreSQL and the leader units by hand", err)
+		log.errorOnce("node not fenced: the lease is over, and the unit manager does not kill PostgreSQL; "+
+			"stop PostgreSQL and the leader units by hand", err)
 		return err
 	}
 	for _, unit := range f.Leader {

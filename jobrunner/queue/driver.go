@@ -49,7 +49,8 @@ func (e executor) JobDeleteBefore(ctx context.Context, p *riverdriver.JobDeleteB
 }
 
 // housekeep calls method in a transaction, and marks that as bookkeeping if it has written.
-func housekeep[P, R any](ctx context.Context, e executor, method func(riverdriver.Executor, context.Context, P) (R, error), p P) (result R, err error) {
+func housekeep[P, R any](ctx context.Context, e executor,
+	method func(riverdriver.Executor, context.Context, P) (R, error), p P) (result R, err error) {
 	tx, err := e.Begin(ctx)
 	if err != nil {
 		return result, err

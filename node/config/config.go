@@ -208,7 +208,8 @@ func (c *Config) checkFolders() error {
 		}
 		for _, tmp := range []cluster.FilePath{"/tmp", "/var/tmp"} {
 			if tmp.Contains(path) {
-				return fmt.Errorf("files: file-sync cannot see %s, because its unit has a private %s; move the folder, for example to /srv", path, tmp)
+				return fmt.Errorf("files: file-sync cannot see %s, because its unit has a private %s; "+
+					"move the folder, for example to /srv", path, tmp)
 			}
 		}
 		for _, other := range taken {
