@@ -366,6 +366,33 @@ func TestATouchOutlivesTheUnsentDeletionOfAFormerActiveNode(t *testing.T) {
 	allHave(t, map[string]string{"touched": "1"}, a, b)
 }
 
+// a fails during the move of a directory, so b has the old names and the new ones. The application
+// there keeps the old names, and removes or reuses some of the new ones.
+func TestALateRenameLeavesAFileWhoseNewNameIsGone(t *testing.T) {
+	st, a, b := pair(t)
+	must(t, os.Mkdir(a.path("new"), 0o755))
+	for _, name := range []string{"removed", "reused", "untouched"} {
+		a.write("old/"+name, name)
+		must(t, os.Link(a.path("old/"+name), a.path("new/"+name)))
+	}
+	a.sendTo(b)
+	b.stop()
+	must(t, os.RemoveAll(a.path("old")))
+	a.sendTo()
+	a.stop()
+	st.activate("b", 2)
+	b.run()
+	inSync(t, 2, b)
+	must(t, os.Remove(b.path("new/removed")))
+	b.write("new/reused", "other")
+	b.sendTo()
+	a.run()
+	allHave(t, map[string]string{
+		"old": "(directory)", "old/removed": "removed", "old/reused": "reused",
+		"new": "(directory)", "new/reused": "other", "new/untouched": "untouched",
+	}, b, a)
+}
+
 // a is the majority's active node, and loses the heal to b. Its removals still reach b. So its
 // export must list them, and b must be able to bring the files back.
 func TestTheRemovalsOfALosingMajorityAreListed(t *testing.T) {

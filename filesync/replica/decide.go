@@ -162,7 +162,7 @@ func (r *Replica) decideOnStandby(name string, mine *Entry) Step {
 	var step Step
 	active := r.Peer(r.active)
 	switch o, ok := r.bestOffer(name); {
-	case ok && r.waitsForWriter(name):
+	case ok && (r.waitsForWriter(name) || r.active == "" && o.removesLastName(mine)):
 		return Step{Action: Later}
 	case ok:
 		step = take(Follow, mine, o)
@@ -194,7 +194,8 @@ func (r *Replica) decideOnActive(name string, mine *Entry) Step {
 		return r.keep(name, mine, absent)
 	case !ok:
 		return Step{}
-	case !o.includes(mine), isOpen, mine.Unversioned() && !mine.Suspect && o.State == Deleted:
+	case !o.includes(mine), isOpen, o.removesLastName(mine),
+		mine.Unversioned() && !mine.Suspect && o.State == Deleted:
 		return r.resolveConflict(mine, o)
 	}
 	step := take(Merge, mine, o)
@@ -208,6 +209,12 @@ func (r *Replica) decideOnActive(name string, mine *Entry) Step {
 		return r.recreateDir(ancestor, o)
 	}
 	return step
+}
+
+// removesLastName reports whether the offer deletes the old name of a renamed file, although the
+// application has dropped its new name here. A failover during a rename leaves both names.
+func (o offer) removesLastName(mine *Entry) bool {
+	return o.State == Deleted && mine.State == Present && o.peer.dropped[mine.identity()]
 }
 
 // resolveConflict takes two steps. The first stores the other version beside the active node's.

@@ -21,6 +21,8 @@ type Peer struct {
 	unannounced set      // nil while disconnected
 	ready       bool     // connected, its folder works, and its whole index has arrived
 	compared    bool     // it has been ready since it last connected
+
+	dropped map[identity]bool // see noteDropped
 }
 
 type difference struct {
@@ -116,11 +118,26 @@ func (p *Peer) store(name string, d difference) {
 	p.unsent = nil
 	if !d.mine.sameVersion(d.theirs) {
 		p.differences[name] = d
+		p.noteDropped(d)
 		return
 	}
 	delete(p.differences, name)
 	if len(p.differences) == 0 {
-		p.differences = map[string]difference{} // a map never shrinks
+		p.differences, p.dropped = map[string]difference{}, nil // a map never shrinks
+	}
+}
+
+// noteDropped records a file of the peer that the application has removed or overwritten here,
+// until this node has caught up with that peer. The peer's entry itself does not last that long.
+func (p *Peer) noteDropped(d difference) {
+	mine, theirs := d.mine, d.theirs
+	isGone := mine.Written != 0 && (mine.State != Present || !mine.SameData(theirs.Content))
+	catchesUp := !p.compared || len(p.backlog.files) > 0
+	if isGone && catchesUp && theirs.State == Present && theirs.Kind != Dir && !theirs.includes(mine) {
+		if p.dropped == nil {
+			p.dropped = map[identity]bool{}
+		}
+		p.dropped[theirs.identity()] = true
 	}
 }
 

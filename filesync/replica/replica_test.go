@@ -261,3 +261,25 @@ func TestAFileCountsAsOpenOnlyUntilTheNodesChange(t *testing.T) {
 		}
 	}
 }
+
+// The peer has renamed x to y, and this node has both names. Its application removes y.
+func TestTheOldNameOutlivesTheNewOne(t *testing.T) {
+	for active, want := range map[string]Action{"a": Keep, "": Later, "b": Follow} {
+		r, now := New(Config{Node: "a", ID: 1}), time.Time{}
+		r.SetActive(active)
+		r.Put(fileAt(1, "data"), now)
+		r.Put(named("y", fileAt(2, "data")), now)
+		removed := r.NotFound("y", Application)
+		removed.Written = 1
+		r.Put(removed, now)
+		r.Connect("b", false, now)
+		b := r.Peer("b")
+		b.Receive(named("y", fileAt(2, "data")), now)
+		b.Receive(&Entry{Name: "x", State: Deleted, Version: fileAt(3, "").Version}, now)
+		b.Receive(r.deletion(removed), now) // the peer follows at once
+		b.SetReady(true)
+		if got := r.Decide("x").Action; got != want {
+			t.Errorf("with the active node %q: action %d, want %d", active, got, want)
+		}
+	}
+}

@@ -224,12 +224,16 @@ func (w *world) scan(n *node, prefix string) {
 				by = Stranger
 			}
 		}
+		var e *Entry
 		if exists {
-			n.scanned[name] = c
-			w.commit(n, n.Found(name, c, by))
+			n.scanned[name], e = c, n.Found(name, c, by)
 		} else {
-			w.commit(n, n.WithOldNames([]*Entry{n.NotFound(name, by)})...)
+			e = n.NotFound(name, by)
 		}
+		if by != Stranger {
+			e.Written = w.now.UnixNano()
+		}
+		w.commit(n, n.WithOldNames([]*Entry{e})...)
 	}
 }
 
