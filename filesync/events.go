@@ -26,8 +26,9 @@ type events struct {
 type condition struct{ key, message, ended string }
 
 type tallyKey struct {
-	action replica.Action
-	peer   string
+	action  replica.Action
+	peer    string
+	removal bool // of a merge
 }
 
 // tally counts steps of one kind until they pause.
@@ -44,7 +45,7 @@ func newEvents(node string, record func(string)) *events {
 
 // step counts a step that was carried out, unless it is everyday replication.
 func (e *events) step(s replica.Step, name cluster.FilePath, noVersion bool) {
-	key := tallyKey{s.Action, s.Peer}
+	key := tallyKey{s.Action, s.Peer, s.Action == replica.Merge && s.New.State != replica.Present}
 	switch {
 	case noVersion:
 		key = tallyKey{action: replica.Follow}
@@ -52,8 +53,7 @@ func (e *events) step(s replica.Step, name cluster.FilePath, noVersion bool) {
 		return
 	case s.Old.Unversioned() && !s.Old.SameData(s.New.Content):
 		key = tallyKey{action: replica.Revert}
-	case s.Action == replica.Follow, s.Action == replica.Keep, s.Action == replica.Repair,
-		s.Action == replica.Merge && s.New.State != replica.Present:
+	case s.Action == replica.Follow, s.Action == replica.Keep, s.Action == replica.Repair:
 		return
 	}
 	e.mu.Lock()
@@ -121,6 +121,9 @@ func (e *events) recordTallies(now time.Time) {
 				"only a backup may still have the old content", e.node, files, examples))
 			t.notBefore = now.Add(time.Hour) // a large file may be replaced all the time
 		case replica.Merge:
+			if key.removal {
+				files, examples = "the removal of "+files, examples+"; see 'understudy files versions PATH'"
+			}
 			e.record(fmt.Sprintf("%s merged %s from %s: %s", e.node, files, key.peer, examples))
 		case replica.Conflict:
 			e.record(fmt.Sprintf("%s changed on both %s and %s. The version of %[2]s stays, and the other is kept as %[4]s; "+

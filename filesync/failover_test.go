@@ -364,6 +364,7 @@ func TestATouchOutlivesTheUnsentDeletionOfAFormerActiveNode(t *testing.T) {
 	b.sendTo()
 	a.run()
 	allHave(t, map[string]string{"touched": "1"}, a, b)
+	st.recorded(t, `b merged the removal of 1 file from a: "/data/untouched"`)
 }
 
 // a fails during the move of a directory, so b has the old names and the new ones. The application
