@@ -119,7 +119,10 @@ func (n *notifier) observe(in alert.Input) {
 }
 
 func (n *notifier) run(ctx context.Context) {
-	var all sync.WaitGroup
+	var all, storing sync.WaitGroup
+	storing.Go(n.local.store)
+	defer storing.Wait()
+	defer close(n.local.changed)
 	for _, o := range n.outboxes {
 		due := map[string]chan struct{}{}
 		for _, c := range n.all() {
@@ -337,15 +340,15 @@ func (n *notifier) test(ctx context.Context) []api.ChannelTest {
 	return results
 }
 
-// localLedger is a node's own ledger. It lives in memory and is copied to disk, so that a full
-// disk stops no alert.
+// localLedger is a node's own ledger. It lives in memory and is copied to disk in the background,
+// so that a full or hung disk stops no alert.
 type localLedger struct {
-	host *node.Host
+	host    *node.Host
+	write   func(file string, v any) error
+	changed chan struct{}
 
 	mu     sync.Mutex
-	ledger alert.Ledger
-
-	tookOverIn atomic.Uint64 // a copy from the ledger, because a slow disk holds mu
+	ledger alert.Ledger // replaced, never changed in place
 }
 
 func openLocalLedger(host *node.Host) *localLedger {
@@ -353,9 +356,13 @@ func openLocalLedger(host *node.Host) *localLedger {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		host.Log.Warn("earlier alerts are forgotten", "error", err)
 	}
-	f := &localLedger{host: host, ledger: l}
-	f.tookOverIn.Store(uint64(l.TookOverIn))
-	return f
+	return &localLedger{host: host, write: statefile.Write, changed: make(chan struct{}, 1), ledger: l}
+}
+
+func (f *localLedger) get() alert.Ledger {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.ledger
 }
 
 func (f *localLedger) update(_ context.Context, change func(*alert.Ledger)) (alert.Ledger, error) {
@@ -363,11 +370,17 @@ func (f *localLedger) update(_ context.Context, change func(*alert.Ledger)) (ale
 	defer f.mu.Unlock()
 	next := f.ledger.Clone()
 	if change(&next); !sameJSON(next, f.ledger) {
-		if err := statefile.Write(f.host.Layout.Alerts(), next); err != nil {
+		wait.Wake(f.changed)
+	}
+	f.ledger = next
+	return next, nil
+}
+
+// store copies the changes to disk. It returns when changed is closed, and the last one is stored.
+func (f *localLedger) store() {
+	for range f.changed {
+		if err := f.write(f.host.Layout.Alerts(), f.get()); err != nil {
 			f.host.Log.Warn("alerts not stored", "error", err)
 		}
 	}
-	f.ledger = next
-	f.tookOverIn.Store(uint64(next.TookOverIn))
-	return next, nil
 }

@@ -48,7 +48,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	}
 	v.last = cluster.Vitals{At: time.Now(), PID: os.Getpid(), HasConsul: hasConsul, Channels: namesOf(n.channels), ChannelProblem: problem,
 		StateLost: v.stateLost(), RaftLost: v.raftLost(), Disks: v.disks(), KeptWrites: v.keptWrites(),
-		TookOverIn: cluster.Epoch(n.local.tookOverIn.Load()), UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
+		TookOverIn: n.local.get().TookOverIn, UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
 	v.last.Jobs = v.jobs()
 	if v.conf != nil {
