@@ -114,7 +114,7 @@ func (s *Scratch) write(file, text string) error {
 // MakeStandalone configures the directory for pg_ctl. Its socket will be inside it.
 func (s *Scratch) MakeStandalone() error {
 	return errors.Join(s.write(filepath.Join(s.DataDir, "postgresql.auto.conf"), ""),
-		s.writeConf(s.DataDir, fmt.Sprintf("listen_addresses = ''\nunix_socket_directories = %s\nwal_level = logical\n"+
+		s.writeConf(s.DataDir, anySegmentSizeConf+fmt.Sprintf("listen_addresses = ''\nunix_socket_directories = %s\nwal_level = logical\n"+
 			"max_replication_slots = 100\nmax_prepared_transactions = 100\nmax_logical_replication_workers = 0\n", confQuote(s.DataDir))))
 }
 
@@ -159,6 +159,10 @@ func (s *Scratch) runUnwatched(ctx context.Context, op command.Op, settings []se
 	own, _ := s.host.Data.ControlData(ctx) // the limits may have been raised since the backup
 	for name, n := range control.limits {
 		settings = append(settings, setting{name, strconv.Itoa(max(n, own.limits[name]))})
+	}
+	// PostgreSQL's defaults, unless they are less than two segments. It would refuse to start.
+	for name, size := range map[string]wal.LSN{"min_wal_size": 80 << 20, "max_wal_size": 1 << 30} {
+		settings = append(settings, setting{name, fmt.Sprintf("%dB", uint64(max(size, 2*control.SegmentSize)))})
 	}
 	op.Argv = []string{s.bin("postgres"), "-D", s.DataDir, "-c", "config_file=" + s.ConfigFile}
 	for _, set := range append([]setting{

@@ -57,8 +57,8 @@ func (s *Settings) CheckShared(ctx context.Context, settings cluster.PostgresSet
 	return s.tryShared(ctx, settings, shared)
 }
 
-// trialConf suits every size of WAL segment, which PostgreSQL's defaults do not.
-const trialConf = "min_wal_size = 2GB\nmax_wal_size = 2GB\n"
+// anySegmentSizeConf suits every size of WAL segment, which PostgreSQL's defaults do not.
+const anySegmentSizeConf = "min_wal_size = 2GB\nmax_wal_size = 2GB\n"
 
 // tryShared checks the names, and then lets PostgreSQL try the values in a data directory without
 // data. "-C" with a computed setting compares the values with pg_control, as a start does. old is
@@ -90,7 +90,7 @@ func (s *Settings) tryShared(ctx context.Context, settings cluster.PostgresSetti
 	defer s.user.removeAll(dir)
 	if err := errors.Join(s.user.makeDir(dir, 0o700), s.user.makeDir(dir+"/pg_notify", 0o700), s.user.makeDir(dir+"/global", 0o700),
 		s.user.makeDir(dir+"/pg_dynshmem", 0o700),
-		s.user.writeFile(dir+"/PG_VERSION", string(version), 0o600), s.user.writeFile(dir+"/postgresql.conf", trialConf, 0o600),
+		s.user.writeFile(dir+"/PG_VERSION", string(version), 0o600), s.user.writeFile(dir+"/postgresql.conf", anySegmentSizeConf, 0o600),
 		s.user.writeFile(dir+"/global/pg_control", string(control), 0o600)); err != nil {
 		return err
 	}

@@ -50,6 +50,7 @@ type Option func(*Instance, *options)
 type options struct {
 	fresh  bool
 	initdb []string // more flags
+	conf   string   // more lines of postgresql.conf
 }
 
 // Fresh gives the instance its own system identifier. By default, instances are copies of one
@@ -106,6 +107,11 @@ func FreePort(t testing.TB, address string) int {
 	return l.Addr().(*net.TCPAddr).Port
 }
 
+// LargeSegments is Fresh, with WAL segments of 64 MB. PostgreSQL's defaults do not suit those.
+func LargeSegments(_ *Instance, o *options) {
+	o.fresh, o.initdb, o.conf = true, []string{"--wal-segsize=64"}, "min_wal_size = 128MB\n"
+}
+
 // New creates an initialized, stopped server. Its configuration is in ROOT/etc and its data in
 // ROOT/var/lib. It trusts all connections over loopback.
 func New(t testing.TB, address string, opts ...Option) *Instance {
@@ -143,7 +149,7 @@ func New(t testing.TB, address string, opts ...Option) *Instance {
 	}
 	i.write(t, i.ConfigFile, fmt.Sprintf("data_directory = '%s'\nhba_file = '%s/pg_hba.conf'\nident_file = '%s/pg_ident.conf'\n"+
 		"listen_addresses = '%s'\nport = %d\nunix_socket_directories = '%s'\nshared_buffers = 16MB\n"+
-		"log_line_prefix = '%%m [%%p] %%q%%u '\ninclude_dir = 'conf.d'\n", i.DataDir, etc, etc, address, i.Port, i.SocketDir))
+		"log_line_prefix = '%%m [%%p] %%q%%u '\ninclude_dir = 'conf.d'\n", i.DataDir, etc, etc, address, i.Port, i.SocketDir)+o.conf)
 	i.write(t, filepath.Join(etc, "pg_hba.conf"), "local all postgres trust\nhost all all 127.0.0.0/8 trust\n")
 	i.write(t, filepath.Join(etc, "pg_ident.conf"), "")
 	return i
