@@ -3,6 +3,7 @@
 package monitor
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"net"
@@ -120,6 +121,7 @@ func (m *monitor) loop(ctx context.Context) {
 
 func (m *monitor) round() {
 	s, changes, ok := m.observer.snapshot()
+	s.NoConsul = cmp.Or(s.NoConsul, m.notifier.whyUnwritable())
 	m.vitals.publish(!s.IsStale(), m.notifier)
 	if !ok {
 		return

@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -50,6 +51,8 @@ type notifier struct {
 
 	mu       sync.Mutex
 	problems map[string]string // by outbox and channel
+
+	unwritable atomic.Pointer[string] // set by waitUntilWritable
 
 	archived history.Change // what was stored last; only the shared outbox's loop uses it
 }
@@ -145,13 +148,18 @@ func (n *notifier) updateLedger(ctx context.Context, o *outbox, due map[string]c
 			continue
 		}
 		var l alert.Ledger
+		var err error
 		if o.isMine(in) {
-			l = n.advance(ctx, o, *in)
+			l, err = n.advance(ctx, o, *in)
 			if closes, open := l.Closes(); open {
 				pause = time.Until(closes)
 			}
-		} else if len(n.channels) > 0 {
-			l, _ = o.update(ctx, func(*alert.Ledger) {}) // the next observation reads it again
+		} else if len(n.channels) > 0 { // the sender may hang, and keep its lock because Consul does too
+			l, err = o.update(ctx, func(l *alert.Ledger) { l.Touch(in.At) })
+		}
+		if err != nil {
+			n.waitUntilWritable(ctx, o)
+			continue
 		}
 		for name, wake := range due {
 			if _, ok := l.Next(name); ok && o.hasTurn(l, in, name) {
@@ -161,17 +169,36 @@ func (n *notifier) updateLedger(ctx context.Context, o *outbox, due map[string]c
 	}
 }
 
-func (n *notifier) advance(ctx context.Context, o *outbox, in alert.Input) alert.Ledger {
+// advance fails only if the ledger is not stored.
+func (n *notifier) advance(ctx context.Context, o *outbox, in alert.Input) (alert.Ledger, error) {
 	in.At = time.Now()
-	l, err := o.update(ctx, func(l *alert.Ledger) { o.advance(l, in) })
+	l, unstored := o.update(ctx, func(l *alert.Ledger) { o.advance(l, in) })
+	err := unstored
 	if err == nil {
 		err = o.after(ctx, in)
 	}
 	if err != nil && ctx.Err() == nil {
 		n.host.Log.Warn("alerts not stored", "ledger", o.name, "error", err)
 	}
-	return l
+	return l, unstored
 }
+
+// waitUntilWritable returns when a ledger takes a change. If disks hang, Consul can answer reads
+// and store nothing. Meanwhile this node counts as having no Consul. So the next manager tries, and
+// the last one leaves the alarm to the nodes' own ledgers.
+func (n *notifier) waitUntilWritable(ctx context.Context, o *outbox) {
+	defer n.unwritable.Store(nil)
+	_ = wait.Retry(ctx, turnPoll, func() error { // fails only when ctx ends
+		_, err := o.update(ctx, func(l *alert.Ledger) { l.Touched = time.Now() })
+		if err != nil {
+			n.unwritable.Store(new("it stores no change, so a disk may hang or be full: " + err.Error()))
+		}
+		return err
+	})
+}
+
+// whyUnwritable returns why this node cannot change the cluster's ledger, or "".
+func (n *notifier) whyUnwritable() string { return *cmp.Or(n.unwritable.Load(), new("")) }
 
 // deliver sends a channel's incidents in order.
 func (n *notifier) deliver(ctx context.Context, o *outbox, c channel.Channel, wake chan struct{}) {

@@ -300,6 +300,9 @@ func TestSender(t *testing.T) {
 		"it has no Consul":      {func(_ *health.Snapshot, a, _ *cluster.Vitals) { a.HasConsul = false }, "b"},
 		"only b has a channel":  {func(_ *health.Snapshot, _, b *cluster.Vitals) { b.Channels = []string{"mail"} }, "b"},
 		"no monitor is visible": {func(_ *health.Snapshot, a, b *cluster.Vitals) { *a, *b = cluster.Vitals{}, cluster.Vitals{} }, "b"},
+		"only a witness has Consul, and so has no such alarm": {func(s *health.Snapshot, _, b *cluster.Vitals) {
+			s.NoConsul, s.Nodes[0].Kind, b.HasConsul = "it stores no change", cluster.Witness, false
+		}, "b"},
 		"a witness with channels, in the majority": {func(s *health.Snapshot, _, b *cluster.Vitals) {
 			s.Nodes[1].Kind, b.Channels = cluster.Witness, []string{"mail"}
 		}, "a"},

@@ -38,8 +38,9 @@ const (
 	remindWarnings = 24 * time.Hour
 	// passOnAfter is how long after a heal a node leaves its own alarms to the cluster's ledger.
 	passOnAfter = time.Minute
-	// touchEvery is the longest time for which the cluster's ledger stays the same.
-	touchEvery = 5 * time.Minute
+	// touchEvery is the longest time for which the cluster's ledger stays the same. If Consul stores
+	// nothing, all writes may wait, and no other alarm may be due.
+	touchEvery = 30 * time.Second
 )
 
 // Notice is one thing that has happened.
@@ -104,7 +105,7 @@ type Input struct {
 
 // Advance brings the cluster's ledger up to date. in must not be stale.
 func (l *Ledger) Advance(in Input) {
-	l.Touched = in.At.Truncate(touchEvery)
+	l.Touch(in.At)
 	l.close(in.At)
 	l.noteChanges(in)
 	for _, a := range in.Tracker.current {
@@ -127,6 +128,13 @@ func (l *Ledger) Advance(in Input) {
 	}
 	l.remind(in)
 	l.shrink()
+}
+
+// Touch changes the cluster's ledger, unless a node has touched it recently.
+func (l *Ledger) Touch(now time.Time) {
+	if now.Sub(l.Touched).Abs() >= touchEvery {
+		l.Touched = now
+	}
 }
 
 // AdvanceLocal brings a node's own ledger up to date. Its alarms are that the node's partition has

@@ -136,6 +136,9 @@ func Sender(s health.Snapshot) string {
 	if !s.IsStale() && (isManager(s.Node(s.Self)) || slices.ContainsFunc(running, isManager)) {
 		running = slices.DeleteFunc(running, func(n health.Node) bool { return !isManager(n) })
 	}
+	if s.IsStale() { // a witness or a runner that has Consul does not send this node's alarms
+		running = slices.DeleteFunc(running, func(n health.Node) bool { return !isManager(n) && n.Report.Vitals.HasConsul })
+	}
 	if len(running) == 0 {
 		return s.Self
 	}

@@ -155,9 +155,9 @@ func (j *judge) cluster() {
 			"Until Consul is back, do not restart handler-runner or upgrade understudy on the active node: that stops writes. " +
 			"If it has happened, writes resume when Consul is back."
 		if j.active == "" { // the cause sends the alarm again if the active node stops later
-			j.add(NoConsul, "", Critical, remedy, "%s finds no active node, and cannot read Consul: %s", j.Self, j.NoConsul).addCauses("not serving")
+			j.add(NoConsul, "", Critical, remedy, "%s finds no active node, and cannot use Consul: %s", j.Self, j.NoConsul).addCauses("not serving")
 		} else {
-			j.add(NoConsul, "", Critical, remedy, "%s cannot read Consul: %s", j.Self, j.NoConsul)
+			j.add(NoConsul, "", Critical, remedy, "%s cannot use Consul: %s", j.Self, j.NoConsul)
 		}
 	case j.active == "":
 		j.add(NoActive, "", Critical, "'understudy cluster status' says why.", "no node is active")

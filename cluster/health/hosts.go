@@ -165,7 +165,7 @@ func (j *judge) daemons(n Node) {
 	} else if !n.Report.Vitals.HasConsul && !j.IsStale() && !agentDown {
 		j.add(Daemon, n.Name, Warning,
 			"Check ports 8300 (TCP) and 8301 (TCP and UDP) between the hosts, and 'journalctl -u understudy-consul' there.",
-			"%s cannot read Consul, so the next failover may fail", n.Name).addCauses("consul")
+			"%s cannot use Consul, so the next failover may fail", n.Name).addCauses("consul")
 	}
 	if closed := limitList(n.Report.Vitals.ClosedPorts); len(closed) > 0 {
 		j.add(Daemon, n.Name, Warning, "Check the firewalls between these hosts; see docs/reference/ports.md.",

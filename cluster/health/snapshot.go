@@ -21,7 +21,7 @@ type Snapshot struct {
 
 	// If one of these is set, View is the last one that Self has seen.
 	CutOff   string // why Self is cut off from the majority
-	NoConsul string // why Self cannot read Consul
+	NoConsul string // why Self cannot use Consul
 }
 
 // Node is a member, with what it and Consul report about it.
