@@ -179,11 +179,6 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	}
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	began, successors := time.Now(), h.successors(r)
-	text := fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby"))
-	if !r.manual && r.claim == nil { // a heal has an event of its own
-		text += ": " + r.why
-	}
-	h.Journal.Write(cluster.EventHandOver, view.Elected.Epoch, text, cluster.HandOver{To: r.target, Why: r.why, Manual: r.manual})
 	// Stopping PostgreSQL fails the checks and frees the lock, so the key must say why before that.
 	// The driver must not wait for the answer beyond its lease.
 	try, cancel := context.WithTimeout(ctx, min(leaseTTL, sessionTTL(view, h.Node)))
@@ -192,6 +187,11 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	if err := h.lease.held().Update(try, handingOver); err != nil {
 		return fmt.Errorf("hand over: %w: %w", errNoConsul, err)
 	}
+	text := fmt.Sprintf("%s hands over to %s", h.Node, cmp.Or(r.target, "the best standby"))
+	if !r.manual && r.claim == nil { // a heal has an event of its own
+		text += ": " + r.why
+	}
+	h.Journal.Write(cluster.EventHandOver, view.Elected.Epoch, text, cluster.HandOver{To: r.target, Why: r.why, Manual: r.manual})
 	if err := h.stopApplication(ctx, r, successors); err != nil {
 		if r.claim != nil || errors.Is(err, errLacksWAL) { // at once, even if Consul is down
 			err = errors.Join(err, h.Postgres.AllowClients(ctx, true))

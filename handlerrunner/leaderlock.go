@@ -148,7 +148,11 @@ func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error
 	if err := l.Postgres.AllowClients(ctx, true); err != nil {
 		return err
 	}
-	return lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Origins: now.Origins})
+	err := lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Origins: now.Origins})
+	if err == nil && now.HandingOver { // or the record of the next failover begins with this hand-over
+		l.Journal.Write(cluster.EventLock, now.Epoch, l.Node+" keeps the leader lock: the hand-over has ended early", nil)
+	}
+	return err
 }
 
 // armDeadman has PostgreSQL killed at the end of the lease, unless the cluster is paused.
