@@ -13,6 +13,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/gofrs/flock"
 	"github.com/prometheus/procfs"
 
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -57,6 +58,11 @@ func Cut(ctx context.Context, dir, a, b string, oneWay bool) error {
 	if err := c.canCut(); err != nil {
 		return fmt.Errorf("cut %s from %s: %w", a, b, err)
 	}
+	lock := flock.New(c.Dir, flock.SetFlag(os.O_RDONLY)) // each cut replaces all rules
+	if _, err := lock.TryLockContext(ctx, pollEvery); err != nil {
+		return fmt.Errorf("cut %s from %s: %w", a, b, err)
+	}
+	defer lock.Close()
 	cuts, err := c.cuts()
 	if err != nil {
 		return err

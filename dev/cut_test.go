@@ -98,6 +98,21 @@ func TestCutBothWays(t *testing.T) {
 	}
 }
 
+func TestCutsAtTheSameTimeAddUp(t *testing.T) {
+	c := talkers(t, "127.10.4.47")
+	if !needRoot(t, c) {
+		return
+	}
+	other := make(chan error)
+	go func() { other <- Cut(t.Context(), c.Dir, "node2", "node1", true) }()
+	if err := errors.Join(Cut(t.Context(), c.Dir, "node1", "node2", true), <-other); err != nil {
+		t.Fatal(err)
+	}
+	if cuts, err := c.cuts(); len(cuts) != 2 {
+		t.Errorf("the cuts are %v (%v), want both directions", cuts, err)
+	}
+}
+
 func TestCutOneWay(t *testing.T) {
 	c := talkers(t, "127.10.4.43")
 	if !needRoot(t, c) {
