@@ -145,9 +145,10 @@ func (l *Ledger) close(now time.Time) {
 	}
 }
 
-// mostRepeated returns the index of the incident to drop: the oldest of those whose rarest notice
-// is the most frequent. So a node that keeps raising alarms does not displace other incidents. It
-// looks only at the older half, because a channel that works may not have sent the newest.
+// mostRepeated returns the index of the incident to drop: the one whose rarest notice recurs most
+// often in later incidents, or else the oldest. So a node that keeps raising alarms does not displace
+// other incidents, and the last notice of an alarm goes last. It looks only at the older half,
+// because a channel that works may not have sent the newest.
 func (l *Ledger) mostRepeated() (index int) {
 	counts := map[string]int{}
 	for _, i := range l.Outbox {
@@ -157,6 +158,9 @@ func (l *Ledger) mostRepeated() (index int) {
 	}
 	most := 0
 	for at, i := range l.Outbox[:len(l.Outbox)/2] {
+		for _, key := range i.keys() {
+			counts[key]-- // leaves those of later incidents
+		}
 		if rarest := slices.MinFunc(i.keys(), func(a, b string) int { return counts[a] - counts[b] }); counts[rarest] > most {
 			index, most = at, counts[rarest]
 		}

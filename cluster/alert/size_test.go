@@ -90,3 +90,24 @@ func TestOneNodeCannotDisplaceAFailoverFromASlowChannel(t *testing.T) {
 		t.Errorf("%d of 3 failovers were sent", n)
 	}
 }
+
+// The last Failover tells a hook where to send clients, and the last ClearAlarm ends an alarm.
+func TestAFullOutboxKeepsTheLastNoticeOfEachAlarm(t *testing.T) {
+	offline := func(node string) Notice { return Notice{Alarm: &health.Alarm{Kind: health.Offline, Node: node}} }
+	l := Ledger{Outbox: []Incident{
+		{Notices: []Notice{{Name: Failover, Active: "b"}, offline("a")}},
+		{Notices: []Notice{{Name: Failover, Active: "c"}}},
+	}}
+	for i := range maxIncidents - 1 {
+		l.Outbox = append(l.Outbox, Incident{Notices: []Notice{offline(fmt.Sprint(i / 2))}})
+	}
+	now := time.Now()
+	for i := range l.Outbox {
+		l.Outbox[i].At, l.Outbox[i].Pending = now, []string{"mail"}
+	}
+	l.close(now)
+	namesC := func(i Incident) bool { return i.Notices[0].Active == "c" }
+	if len(l.Outbox) != maxIncidents || !slices.ContainsFunc(l.Outbox, namesC) {
+		t.Errorf("%d incidents wait, and begin with %+v; want the failover to c among them", len(l.Outbox), l.Outbox[:2])
+	}
+}
