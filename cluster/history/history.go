@@ -156,13 +156,14 @@ func Changes(events []cluster.Event) ([]Change, error) {
 
 // window locates the events of one change.
 type window struct {
-	before  cluster.Epoch // epoch of the previous change; zero if unknown
-	old     string        // winner of the previous change
-	after   time.Time     // when the previous change ended
-	epoch   cluster.Epoch
-	winner  string
-	elected time.Time // when the first election of this change began
-	until   time.Time // when the next change's election began; zero if none
+	before     cluster.Epoch // epoch of the previous change; zero if unknown
+	old        string        // winner of the previous change
+	after      time.Time     // when the previous change ended
+	epoch      cluster.Epoch
+	firstEpoch cluster.Epoch // of the first election of this change; zero if unknown
+	winner     string
+	elected    time.Time // when the first election of this change began
+	until      time.Time // when the next change's election began; zero if none
 }
 
 // split returns a window for each epoch in which a node became writable. It adds one for the last
@@ -175,7 +176,7 @@ func split(events []cluster.Event) (list []window) {
 		case e.Kind == cluster.EventElected && e.Epoch > last.epoch:
 			var d election.Record
 			if pending.elected.IsZero() {
-				pending.elected = e.At
+				pending.elected, pending.firstEpoch = e.At, e.Epoch
 				if json.Unmarshal(e.Data, &d) == nil && !d.Detected.IsZero() {
 					pending.elected = d.Detected
 				}
@@ -183,6 +184,7 @@ func split(events []cluster.Event) (list []window) {
 			pending.epoch = e.Epoch
 		case e.Kind == cluster.EventWritable && e.Epoch > last.epoch:
 			w := window{before: last.epoch, old: last.winner, after: last.after, epoch: e.Epoch, winner: e.Node, elected: pending.elected}
+			w.firstEpoch = pending.firstEpoch
 			if w.elected.IsZero() {
 				w.elected = e.At
 			}

@@ -199,6 +199,19 @@ func TestEarlierTroubleIsForgotten(t *testing.T) {
 	}
 }
 
+// The events of the old active node's own promotion may have been trimmed long ago.
+func TestAnUndoneHandOverIsForgottenInALongTerm(t *testing.T) {
+	c := changeTo(t, changes(t, []cluster.Event{
+		event(3, "a", 1, cluster.EventHandOver, cluster.HandOver{Why: "old"}), event(4, "a", 1, cluster.EventLock, nil),
+		event(20, "b", 1, cluster.EventLost, cluster.Loss{Node: "a", Why: "new", Seen: time.Date(2026, 1, 1, 12, 0, 20, 0, time.UTC)}),
+		elected(21, "b", "b", 2), event(21, "b", 2, cluster.EventLock, nil),
+		elected(22, "b", "b", 3), event(22, "b", 3, cluster.EventLock, nil), event(23, "b", 3, cluster.EventWritable, cluster.Quorum{}),
+	}), 3)
+	if c.OutageMs != 3000 || len(c.Seen) != 1 {
+		t.Errorf("the outage took %d ms, and began with %+v", c.OutageMs, c.Seen)
+	}
+}
+
 // A partition is over for a node that follows the active node again. It explains no later change.
 func TestAHealedPartitionIsForgotten(t *testing.T) {
 	c := changeTo(t, changes(t, append(firstTerm(),

@@ -109,8 +109,8 @@ func (r *reader) readCause(e cluster.Event) error {
 			r.ownCause = d.Detail
 			r.addSighting(e, e.At, strings.TrimSuffix(e.Message+" ("+d.Detail+")", " ()"))
 		}
-	case cluster.EventLock:
-		if e.Epoch == r.before {
+	case cluster.EventLock: // the events of the previous change may have been trimmed
+		if e.Epoch == r.before || r.before == 0 && e.Epoch < r.firstEpoch {
 			r.discardCause()
 		}
 	case cluster.EventHeal, cluster.EventVerdict, cluster.EventMinority:
