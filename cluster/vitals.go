@@ -10,7 +10,7 @@ type Vitals struct {
 	At  time.Time `json:"at"`
 	PID int       `json:"pid"`
 
-	HasConsul      bool     `json:"has_consul"`                // it can read the cluster's state
+	HasConsul      bool     `json:"has_consul"`                // it can read Consul; a manager can also write
 	Channels       []string `json:"channels,omitempty"`        // where it can send alerts
 	ChannelProblem string   `json:"channel_problem,omitempty"` // why an alert is not sent
 	TookOverIn     Epoch    `json:"took_over_in,omitempty"`    // see alert.Ledger

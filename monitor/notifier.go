@@ -40,6 +40,9 @@ const (
 	turnTimeout = 90 * time.Second
 )
 
+// touchEvery is how often each manager changes the cluster's ledger; see watchWrites.
+const touchEvery = 30 * time.Second
+
 // notifier keeps the ledgers up to date, and sends what they hold.
 type notifier struct {
 	host     *node.Host
@@ -52,7 +55,7 @@ type notifier struct {
 	mu       sync.Mutex
 	problems map[string]string // by outbox and channel
 
-	unwritable atomic.Pointer[string] // set by waitUntilWritable
+	unwritable atomic.Pointer[string] // set by watchWrites
 
 	archived history.Change // what was stored last; only the shared outbox's loop uses it
 }
@@ -134,6 +137,9 @@ func (n *notifier) run(ctx context.Context) {
 			all.Go(func() { n.deliver(ctx, o, c, wake) })
 		}
 		all.Go(func() { n.updateLedger(ctx, o, due) })
+		if o.shared {
+			all.Go(func() { n.watchWrites(ctx, o) })
+		}
 	}
 	all.Wait()
 }
@@ -148,18 +154,13 @@ func (n *notifier) updateLedger(ctx context.Context, o *outbox, due map[string]c
 			continue
 		}
 		var l alert.Ledger
-		var err error
 		if o.isMine(in) {
-			l, err = n.advance(ctx, o, *in)
+			l = n.advance(ctx, o, *in)
 			if closes, open := l.Closes(); open {
 				pause = time.Until(closes)
 			}
-		} else if len(n.channels) > 0 { // the sender may hang, and keep its lock because Consul does too
-			l, err = o.update(ctx, func(l *alert.Ledger) { l.Touch(in.At) })
-		}
-		if err != nil {
-			n.waitUntilWritable(ctx, o)
-			continue
+		} else if len(n.channels) > 0 {
+			l, _ = o.update(ctx, func(*alert.Ledger) {}) // the next observation reads it again
 		}
 		for name, wake := range due {
 			if _, ok := l.Next(name); ok && o.hasTurn(l, in, name) {
@@ -169,32 +170,36 @@ func (n *notifier) updateLedger(ctx context.Context, o *outbox, due map[string]c
 	}
 }
 
-// advance fails only if the ledger is not stored.
-func (n *notifier) advance(ctx context.Context, o *outbox, in alert.Input) (alert.Ledger, error) {
+func (n *notifier) advance(ctx context.Context, o *outbox, in alert.Input) alert.Ledger {
 	in.At = time.Now()
-	l, unstored := o.update(ctx, func(l *alert.Ledger) { o.advance(l, in) })
-	err := unstored
+	l, err := o.update(ctx, func(l *alert.Ledger) { o.advance(l, in) })
 	if err == nil {
 		err = o.after(ctx, in)
 	}
 	if err != nil && ctx.Err() == nil {
 		n.host.Log.Warn("alerts not stored", "ledger", o.name, "error", err)
 	}
-	return l, unstored
+	return l
 }
 
-// waitUntilWritable returns when a ledger takes a change. If disks hang, Consul can answer reads
-// and store nothing. Meanwhile this node counts as having no Consul. So the next manager tries, and
-// the last one leaves the alarm to the nodes' own ledgers.
-func (n *notifier) waitUntilWritable(ctx context.Context, o *outbox) {
-	defer n.unwritable.Store(nil)
-	_ = wait.Retry(ctx, turnPoll, func() error { // fails only when ctx ends
+// watchWrites changes the cluster's ledger regularly, until ctx ends. If disks hang, Consul can
+// answer reads and store nothing. After two failures in a row, this node counts as having no Consul
+// until a write succeeds. Once all managers do, the nodes' own ledgers raise the alarm.
+func (n *notifier) watchWrites(ctx context.Context, o *outbox) {
+	touch := func() error {
 		_, err := o.update(ctx, func(l *alert.Ledger) { l.Touched = time.Now() })
-		if err != nil {
-			n.unwritable.Store(new("it stores no change, so a disk may hang or be full: " + err.Error()))
-		}
 		return err
-	})
+	}
+	for wait.Sleep(ctx, touchEvery) == nil {
+		if !o.isReachable(n.latest.Load()) || touch() == nil {
+			continue
+		}
+		for err := touch(); err != nil && ctx.Err() == nil; err = touch() {
+			n.unwritable.Store(new("it stores no change, so a disk may hang or be full: " + err.Error()))
+			_ = wait.Sleep(ctx, turnPoll)
+		}
+		n.unwritable.Store(nil)
+	}
 }
 
 // whyUnwritable returns why this node cannot change the cluster's ledger, or "".

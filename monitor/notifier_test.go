@@ -32,6 +32,7 @@ type trio struct {
 
 	mu      sync.Mutex
 	ledger  alert.Ledger
+	writes  int      // how often the ledger has changed
 	failing []string // the nodes that cannot reach the mail server
 	mails   []string
 }
@@ -64,7 +65,10 @@ func newSlowTrio(t *testing.T, recipients int, each time.Duration, withMail ...s
 func (c *trio) update(_ context.Context, change func(*alert.Ledger)) (alert.Ledger, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	change(&c.ledger)
+	before := c.ledger.Clone()
+	if change(&c.ledger); !sameJSON(before, c.ledger) {
+		c.writes++
+	}
 	return c.ledger.Clone(), nil
 }
 

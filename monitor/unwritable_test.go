@@ -95,3 +95,30 @@ func consulStoresNothing(t *testing.T, activeHangs bool, sender string) {
 		}
 	})
 }
+
+// Only a write shows that Consul stores nothing. But the managers must not answer each other's
+// writes. Their clocks can differ, and an earlier build rounds the time down.
+func TestEachManagerWritesTwiceAMinute(t *testing.T) {
+	for name, other := range map[string]func(*alert.Ledger){
+		"a quiet cluster":  func(*alert.Ledger) {},
+		"another clock":    func(l *alert.Ledger) { l.Touched = time.Now().Add(time.Minute) },
+		"an earlier build": func(l *alert.Ledger) { l.Touched = time.Now().Truncate(5 * time.Minute) },
+	} {
+		t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { countWrites(t, other) }) })
+	}
+}
+
+func countWrites(t *testing.T, other func(*alert.Ledger)) {
+	c := newTrio(t, managers...)
+	for range 10 * time.Minute / unwatched.poll {
+		c.mu.Lock()
+		other(&c.ledger)
+		c.mu.Unlock()
+		c.run(unwatched.poll)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if most := 21 * len(managers); c.writes < 20 || c.writes > most {
+		t.Errorf("%d writes in ten minutes, want 20 to %d", c.writes, most)
+	}
+}

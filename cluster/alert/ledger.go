@@ -38,9 +38,6 @@ const (
 	remindWarnings = 24 * time.Hour
 	// passOnAfter is how long after a heal a node leaves its own alarms to the cluster's ledger.
 	passOnAfter = time.Minute
-	// touchEvery is the longest time for which the cluster's ledger stays the same. If Consul stores
-	// nothing, all writes may wait, and no other alarm may be due.
-	touchEvery = 30 * time.Second
 )
 
 // Notice is one thing that has happened.
@@ -77,8 +74,8 @@ type Ledger struct {
 	Told   time.Time               `json:"told"`             // when the last incident began
 	Count  uint32                  `json:"count"`            // of IDs
 
-	// Touched changes regularly, so that a quiet cluster writes to Consul too. Only a write reveals
-	// a Consul server that stores nothing.
+	// Each manager sets Touched regularly, so that a quiet cluster writes to Consul too. Only a write
+	// reveals a Consul server that stores nothing. Nothing reads the time.
 	Touched time.Time `json:"touched,omitzero"`
 
 	// TookOverIn is set in a node's own ledger. It is the epoch in which that node has announced that
@@ -105,7 +102,6 @@ type Input struct {
 
 // Advance brings the cluster's ledger up to date. in must not be stale.
 func (l *Ledger) Advance(in Input) {
-	l.Touch(in.At)
 	l.close(in.At)
 	l.noteChanges(in)
 	for _, a := range in.Tracker.current {
@@ -128,13 +124,6 @@ func (l *Ledger) Advance(in Input) {
 	}
 	l.remind(in)
 	l.shrink()
-}
-
-// Touch changes the cluster's ledger, unless a node has touched it recently.
-func (l *Ledger) Touch(now time.Time) {
-	if now.Sub(l.Touched).Abs() >= touchEvery {
-		l.Touched = now
-	}
 }
 
 // AdvanceLocal brings a node's own ledger up to date. Its alarms are that the node's partition has
