@@ -96,7 +96,7 @@ e2e-jobs: build package ## 10,000 jobs on whole machines that lose power, freeze
 
 e2e-monitor: build ## alerts, hooks, metrics in Prometheus, the dashboard in Chromium, and remote commands (as root)
 	@packaging/setup test browser
-	$(GO) test -v -count=1 -timeout 20m ./test/e2e -run '^TestMonitor$$'
+	$(GO) test -v -count=1 -timeout 20m ./test/e2e -run '^TestMonitor'
 
 e2e-ipv6: build package ## a cluster on whole machines that have only IPv6 addresses (as root)
 	@packaging/setup test

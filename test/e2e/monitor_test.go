@@ -14,10 +14,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/api"
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/alert"
 	"github.com/understudy-ha/understudy/cluster/health"
+	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/node/statefile"
 )
 
 // watched is a cluster with channels for its alerts, and with users.
@@ -55,6 +59,48 @@ func TestMonitor(t *testing.T) {
 		}
 	}
 	g.checkNoACLDenials(t, "node1", "node2", "node3")
+}
+
+// With two hosts, one hung disk keeps Consul from storing anything, although it answers reads.
+// It needs root.
+func TestMonitorReportsAHungDisk(t *testing.T) {
+	t.Parallel()
+	g := startCluster(t, "hung", "127.66.20.11", 2, "--options", "check_ttl_multiplier=3")
+	g.waitHealthy(t, "node1", 2)
+	disk := config.Paths(g.node(t, "node1").Root).State
+	g.mustDev(t, "kill", "node2")
+	g.mustDev(t, "kill", "node1")
+	g.ownDisk(t, "node1", disk)
+	g.mustDev(t, "start", "node1")
+	g.mustDev(t, "start", "node2")
+	g.waitHealthy(t, "node1", 2)
+	expect(t, g.cluster(t, "node1", "set-active", "node1"), 0)
+	g.waitHealthy(t, "node1", 2)
+	w := watched{g, g.addChannels(t)}
+	waitConsul := func(want bool) {
+		t.Helper()
+		eventually(t, fmt.Sprintf("both monitors report has_consul=%t", want), func() error {
+			for _, n := range g.nodes {
+				v, err := statefile.Read[cluster.Vitals](config.Paths(n.Root).Vitals())
+				if err != nil || len(v.Channels) == 0 || v.HasConsul != want {
+					return fmt.Errorf("%s reports %+v: %v", n.Name, v, err)
+				}
+			}
+			return nil
+		})
+	}
+	waitConsul(true)
+
+	t.Cleanup(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() }) // may be thawed
+	run(t, "fsfreeze", "--freeze", disk)
+	began := time.Now()
+	waitConsul(false)
+	mail := w.waitMail(t, "CRITICAL", "cannot use Consul")
+	t.Logf("after %s: %s", mail.at.Sub(began).Round(time.Second), mail.text)
+
+	run(t, "fsfreeze", "--unfreeze", disk)
+	w.waitMail(t, "cleared: ", "cannot use Consul")
+	g.waitHealthy(t, "node1", 2)
 }
 
 // withInput runs understudy with more environment variables, and with a line on standard input.
