@@ -17,6 +17,8 @@ type leaderLock struct {
 	view  *viewCache
 	db    *localDatabase
 	lease *leaseKeeper
+
+	undoneAt uint64 // the leader key's index in the last hand-over that markReady has undone
 }
 
 func (l *leaderLock) ttl() time.Duration { return sessionTTL(l.view.get(), l.Node) }
@@ -149,7 +151,10 @@ func (l *leaderLock) markReady(ctx context.Context, o cluster.Observation) error
 		return err
 	}
 	err := lease.Update(ctx, cluster.Leader{Node: l.Node, Epoch: now.Epoch, Ready: true, Timeline: now.Timeline, Origins: now.Origins})
-	if err == nil && now.HandingOver { // or the record of the next failover begins with this hand-over
+	// Without this event, the record of the next failover would begin with the hand-over. The watch
+	// can show the mark for some more rounds.
+	if err == nil && now.HandingOver && l.undoneAt != o.View.LeaderIndex {
+		l.undoneAt = o.View.LeaderIndex
 		l.Journal.Write(cluster.EventLock, now.Epoch, l.Node+" keeps the leader lock: the hand-over has ended early", nil)
 	}
 	return err
