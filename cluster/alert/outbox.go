@@ -146,9 +146,9 @@ func (l *Ledger) close(now time.Time) {
 }
 
 // mostRepeated returns the index of the incident to drop: the one whose rarest notice recurs most
-// often in later incidents, or else the oldest. So a node that keeps raising alarms does not displace
-// other incidents, and the last notice of an alarm goes last. It looks only at the older half,
-// because a channel that works may not have sent the newest.
+// often in later incidents, or else the oldest. So a node that keeps raising alarms does not
+// displace other incidents, and the last notice of an alarm goes last. It looks only at the older
+// half, because a channel that works may not have sent the newest.
 func (l *Ledger) mostRepeated() (index int) {
 	counts := map[string]int{}
 	for _, i := range l.Outbox {
