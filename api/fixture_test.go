@@ -16,6 +16,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 )
 
@@ -30,9 +31,6 @@ func newCA(t *testing.T) certs.Dir {
 // issueNodeCerts returns the certificate directory of a node that ca has signed. n4 is a runner.
 func issueNodeCerts(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 	t.Helper()
-	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
-	csr, err := d.Request(name, ip)
-	must(t, err)
 	kind := cluster.Manager
 	if name == "n4" {
 		kind = cluster.Runner
@@ -40,12 +38,7 @@ func issueNodeCerts(t *testing.T, ca certs.Dir, name, ip string) certs.Dir {
 	if name == "w" {
 		kind = cluster.Witness
 	}
-	cert, err := ca.Sign(csr, name, ip, kind)
-	must(t, err)
-	text, err := ca.CA()
-	must(t, err)
-	must(t, d.Install(text, cert))
-	return d
+	return certstest.Issue(t, ca, name, ip, kind)
 }
 
 type admitter struct{ err error }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
@@ -19,25 +20,7 @@ import (
 
 // A command warns if its host's certificate is not valid, and says what to do.
 func TestWarnOfCertificate(t *testing.T) {
-	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
-	if err := d.NewCA("c1"); err != nil {
-		t.Fatal(err)
-	}
-	csr, err := d.Request("alpha", "10.0.0.1")
-	if err != nil {
-		t.Fatal(err)
-	}
-	cert, err := d.Sign(csr, "alpha", "10.0.0.1", cluster.Manager)
-	if err != nil {
-		t.Fatal(err)
-	}
-	ca, err := d.CA()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := d.Install(ca, cert); err != nil {
-		t.Fatal(err)
-	}
+	d := certstest.FirstNode(t, "alpha", "10.0.0.1")
 	for name, c := range map[string]struct {
 		kind cluster.Kind
 		off  time.Duration // from now

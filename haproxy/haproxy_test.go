@@ -15,6 +15,7 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/haproxy"
 	"github.com/understudy-ha/understudy/haproxy/haproxytest"
@@ -262,7 +263,7 @@ func TestChecksAreVerified(t *testing.T) {
 		name   string
 	}{{foreign, "alpha"}, {ca, "delta"}, {ca, "gamma"}} {
 		h := hosts[i]
-		conf, err := certificate(t, of.signer, of.name, h.address).ServerTLS()
+		conf, err := certstest.Issue(t, of.signer, of.name, h.address, cluster.Manager).ServerTLS()
 		must(t, err)
 		h.listen(t, portAPI, func(l net.Listener) {
 			server := http.Server{Handler: api.StatusHandler(h, api.StatusOptions{BasicAuth: auth}), ErrorLog: nil}
@@ -286,19 +287,6 @@ func TestChecksAreVerified(t *testing.T) {
 	haproxytest.Start(t, text)
 	waitRoutesTo(t, c, portWeb, "gamma")
 	waitRoutesTo(t, wrong, portWeb)
-}
-
-func certificate(t *testing.T, signer certs.Dir, name, ip string) certs.Dir {
-	t.Helper()
-	d := certs.Dir(t.TempDir())
-	csr, err := d.Request(name, ip)
-	must(t, err)
-	cert, err := signer.Sign(csr, name, ip, cluster.Manager)
-	must(t, err)
-	ca, err := signer.CA()
-	must(t, err)
-	must(t, d.Install(ca, cert))
-	return d
 }
 
 func TestPlain(t *testing.T) {

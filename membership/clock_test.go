@@ -5,36 +5,16 @@ import (
 	"errors"
 	"net/http"
 	"net/http/httptest"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/certs"
-	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/certs/certstest"
 )
 
 // Join checks the clock difference. A test cannot set the local clock, so it skews the manager's.
 func TestClocks(t *testing.T) {
-	d := certs.Dir(filepath.Join(t.TempDir(), "ssl"))
-	if err := d.NewCA("c1"); err != nil {
-		t.Fatal(err)
-	}
-	csr, err := d.Request("alpha", "127.0.0.1")
-	if err != nil {
-		t.Fatal(err)
-	}
-	cert, err := d.Sign(csr, "alpha", "127.0.0.1", cluster.Manager)
-	if err != nil {
-		t.Fatal(err)
-	}
-	ca, err := d.CA()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := d.Install(ca, cert); err != nil {
-		t.Fatal(err)
-	}
+	d := certstest.FirstNode(t, "alpha", "127.0.0.1")
 	pin, err := d.Pin()
 	if err != nil {
 		t.Fatal(err)

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/registry"
 )
@@ -19,16 +19,8 @@ import (
 // firstNodeConfig returns the configuration of a first node with TLS, on a non-loopback address.
 func firstNodeConfig(t *testing.T) registry.AgentConfig {
 	t.Helper()
-	d := certs.Dir(t.TempDir())
-	must(t, d.NewCA("c1"))
+	d := certstest.FirstNode(t, "n1", "192.0.2.1")
 	must(t, d.NewGossipKey())
-	csr, err := d.Request("n1", "192.0.2.1")
-	must(t, err)
-	cert, err := d.Sign(csr, "n1", "192.0.2.1", cluster.Manager)
-	must(t, err)
-	ca, err := d.CA()
-	must(t, err)
-	must(t, d.Install(ca, cert))
 	key, err := d.GossipKey()
 	must(t, err)
 	return registry.AgentConfig{

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
@@ -28,14 +29,7 @@ type member struct {
 // joins it to the first, if there is one.
 func newMember(t *testing.T, ca certs.Dir, name, address string, first *member) *member {
 	t.Helper()
-	m := &member{name: name, dir: certs.Dir(filepath.Join(t.TempDir(), "ssl"))}
-	csr, err := m.dir.Request(name, address)
-	must(t, err)
-	cert, err := ca.Sign(csr, name, address, cluster.Manager)
-	must(t, err)
-	caPEM, err := ca.CA()
-	must(t, err)
-	must(t, m.dir.Install(caPEM, cert))
+	m := &member{name: name, dir: certstest.Issue(t, ca, name, address, cluster.Manager)}
 	gossip, err := ca.GossipKey()
 	must(t, err)
 	conf := registry.AgentConfig{
@@ -102,15 +96,7 @@ func TestThreeServersWithTLS(t *testing.T) {
 }
 
 func strangerIsRefused(t *testing.T, n *member) {
-	foreign := certs.Dir(t.TempDir())
-	must(t, foreign.NewCA("c1"))
-	csr, err := foreign.Request("n1", "127.10.1.11")
-	must(t, err)
-	cert, err := foreign.Sign(csr, "n1", "127.10.1.11", cluster.Manager)
-	must(t, err)
-	caPEM, err := foreign.CA()
-	must(t, err)
-	must(t, foreign.Install(caPEM, cert))
+	foreign := certstest.FirstNode(t, "n1", "127.10.1.11")
 	tls, err := foreign.ClientTLS("127.0.0.1")
 	must(t, err)
 	tls.VerifyConnection = nil // the agent must refuse, not we

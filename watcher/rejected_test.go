@@ -14,31 +14,15 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/connectivity"
 )
 
-// withNewCA returns the certificates of a node on 127.0.0.1, from a CA of its own.
-func withNewCA(t *testing.T, name string) certs.Dir {
-	t.Helper()
-	check := func(text []byte, err error) []byte {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return text
-	}
-	d := certs.Dir(t.TempDir())
-	check(nil, d.NewCA("2ef29dd52fc1448a"))
-	cert := check(d.Sign(check(d.Request(name, "127.0.0.1")), name, "127.0.0.1", cluster.Manager))
-	check(nil, d.Install(check(d.CA()), cert))
-	return d
-}
-
 // A node was removed while it served a minority, and the others have replaced the CA. It cannot
 // read its tombstone when the network heals, so the verdict must fence it.
 func TestMajorityHasAnotherCA(t *testing.T) {
-	conf, err := withNewCA(t, "node1").ServerTLS()
+	conf, err := certstest.FirstNode(t, "node1", "127.0.0.1").ServerTLS()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,7 +31,7 @@ func TestMajorityHasAnotherCA(t *testing.T) {
 	server.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
 	server.Start()
 	defer server.Close()
-	clients, err := withNewCA(t, "node3").Clients()
+	clients, err := certstest.FirstNode(t, "node3", "127.0.0.1").Clients()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -67,7 +51,7 @@ func TestMajorityHasAnotherCA(t *testing.T) {
 // A node was removed while it served a minority. It cannot read its tombstone if the others have
 // replaced the gossip key, or have given its name to another host.
 func TestMajorityHasRemovedTheNode(t *testing.T) {
-	dir := withNewCA(t, "node3")
+	dir := certstest.FirstNode(t, "node3", "127.0.0.1")
 	conf, confErr := dir.ServerTLS()
 	clients, clientsErr := dir.Clients()
 	key, keyErr := dir.KeyID()

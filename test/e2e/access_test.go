@@ -20,6 +20,7 @@ import (
 	"github.com/syncthing/syncthing/lib/protocol"
 
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/node/config"
@@ -58,9 +59,9 @@ func newPortClients(t *testing.T, g *testCluster) *portClients {
 	}
 	member := g.node(t, "node3")
 	v.member = conf(certs.Dir(config.Paths(member.Root).SSL))
-	v.runner = conf(issueCert(t, ca, "node9", "127.40.35.99", cluster.Runner))
+	v.runner = conf(certstest.Issue(t, ca, "node9", "127.40.35.99", cluster.Runner))
 	v.foreign, v.anonymous = v.member.Clone(), v.member.Clone()
-	v.foreign.GetClientCertificate = conf(issueCert(t, other, member.Name, member.Address, cluster.Manager)).GetClientCertificate
+	v.foreign.GetClientCertificate = conf(certstest.Issue(t, other, member.Name, member.Address, cluster.Manager)).GetClientCertificate
 	v.anonymous.GetClientCertificate = nil
 	v.database = presenting(g.databaseKey(t, member.Name))
 	return v
@@ -87,28 +88,6 @@ func (g *testCluster) databaseKey(t *testing.T, node string) tls.Certificate {
 func presenting(cert tls.Certificate) *tls.Config {
 	return &tls.Config{InsecureSkipVerify: true,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }}
-}
-
-// issueCert returns a node folder with a certificate that a CA has signed.
-func issueCert(t *testing.T, ca certs.Dir, name, address string, kind cluster.Kind) certs.Dir {
-	t.Helper()
-	d := certs.Dir(t.TempDir())
-	csr, err := d.Request(name, address)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cert, err := ca.Sign(csr, name, address, kind)
-	if err != nil {
-		t.Fatal(err)
-	}
-	of, err := ca.CA()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := d.Install(of, cert); err != nil {
-		t.Fatal(err)
-	}
-	return d
 }
 
 // expectAccepted fails the test unless the client was admitted.

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/certs"
+	"github.com/understudy-ha/understudy/certs/certstest"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/node/config"
@@ -97,7 +98,7 @@ func (g *testCluster) checkRejectsOldKeys(t *testing.T, member string, k copiedK
 	g.waitRejectsCert(t, member, k.database)
 	at := g.node(t, member)
 	if _, err := k.dir.CAKey(); err == nil {
-		forged, err := issueCert(t, k.dir, member, at.Address, cluster.Manager).Pair()
+		forged, err := certstest.Issue(t, k.dir, member, at.Address, cluster.Manager).Pair()
 		if err != nil {
 			t.Fatal(err)
 		}
