@@ -128,24 +128,8 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.PostgresSe
 		// An included file that is missing fails this query. RefreshRules reports that.
 		_ = c.QueryRow(ctx, rulesSQL).Scan(&r.Rules)
 	}
-	var timeline, lost, tablespace, fileError, invalid string
 	if err == nil {
-		err = c.QueryRow(ctx, timelineSQL).Scan(&timeline)
-	}
-	if err == nil {
-		err = c.QueryRow(ctx, lostDatabaseSQL).Scan(&lost)
-		if hasState(err, insufficientPrivilege) { // findUnreadable names the folder
-			err = nil
-		}
-	}
-	if err == nil {
-		err = c.QueryRow(ctx, tablespaceSQL).Scan(&tablespace)
-	}
-	if err == nil {
-		err = c.QueryRow(ctx, fileErrorSQL).Scan(&fileError)
-	}
-	if err == nil && fileError == "" {
-		invalid, err = s.invalidValue(ctx, c)
+		r.Problem, err = s.worstProblem(ctx, c, overridden)
 	}
 	if err != nil {
 		return cluster.SettingsReport{}, err
@@ -154,30 +138,57 @@ func (s *Settings) reportShared(ctx context.Context, settings cluster.PostgresSe
 	for i, name := range names {
 		r.Values[name] = values[i]
 	}
-	if len(overridden) > 0 {
-		r.Problem = fmt.Sprintf("ALTER SYSTEM overrides the cluster's %s; run 'alter system reset %s' there", strings.Join(overridden, ", "), overridden[0])
+	return r, nil
+}
+
+// worstProblem describes a problem of the running server, or returns "". The report holds only one,
+// so the worst comes first. overridden lists the cluster's settings that ALTER SYSTEM has changed.
+func (s *Settings) worstProblem(ctx context.Context, c *pgx.Conn, overridden []string) (string, error) {
+	var timeline, lost, tablespace, fileError string
+	if err := c.QueryRow(ctx, timelineSQL).Scan(&timeline); err != nil {
+		return "", err
 	}
-	if file := s.data.findUnreadable(); file != "" {
-		r.Problem = fmt.Sprintf("the user %s cannot read %q, which blocks every rewind and clone from this node; "+
-			"as that user, move it out of the data directory", s.cfg.SystemUser, file)
+	err := c.QueryRow(ctx, lostDatabaseSQL).Scan(&lost)
+	if err != nil && !hasState(err, insufficientPrivilege) { // findUnreadable names the folder
+		return "", err
 	}
-	if tablespace != "" {
-		r.Problem = fmt.Sprintf("the tablespace %s blocks every rewind and clone, so a failed node cannot return; "+
-			"it also blocks restores and drills, which would overwrite it; "+
-			"move its tables and indexes to pg_default, and drop it", tablespace)
+	if err := c.QueryRow(ctx, tablespaceSQL).Scan(&tablespace); err != nil {
+		return "", err
 	}
-	if lost != "" {
-		r.Problem = fmt.Sprintf("this node lacks the files of database %s; %s", lost, linkGuide)
+	if err := c.QueryRow(ctx, fileErrorSQL).Scan(&fileError); err != nil {
+		return "", err
+	}
+
+	if fileError != "" {
+		return fmt.Sprintf("PostgreSQL cannot reload its configuration, which blocks a failover: %s; correct the file and reload PostgreSQL", fileError), nil
+	}
+	invalid, err := s.invalidValue(ctx, c)
+	if err != nil {
+		return "", err
+	}
+	if invalid != "" {
+		return fmt.Sprintf("PostgreSQL's next start will fail: %s; correct that line", invalid), nil
+	}
+	if problem := s.data.historyProblem(ctx, timelineOf(timeline)); problem != "" {
+		return problem, nil
 	}
 	if problem := s.data.linkProblem(); problem != "" { // also explains lost files, if its disk is not mounted
-		r.Problem = problem + "; " + linkGuide
+		return problem + "; " + linkGuide, nil
 	}
-	r.Problem = cmp.Or(s.data.historyProblem(ctx, timelineOf(timeline)), r.Problem)
-	if invalid != "" {
-		r.Problem = fmt.Sprintf("PostgreSQL's next start will fail: %s; correct that line", invalid)
+	if lost != "" {
+		return fmt.Sprintf("this node lacks the files of database %s; %s", lost, linkGuide), nil
 	}
-	if fileError != "" {
-		r.Problem = fmt.Sprintf("PostgreSQL cannot reload its configuration, which blocks a failover: %s; correct the file and reload PostgreSQL", fileError)
+	if tablespace != "" {
+		return fmt.Sprintf("the tablespace %s blocks every rewind and clone, so a failed node cannot return; "+
+			"it also blocks restores and drills, which would overwrite it; "+
+			"move its tables and indexes to pg_default, and drop it", tablespace), nil
 	}
-	return r, nil
+	if file := s.data.findUnreadable(); file != "" {
+		return fmt.Sprintf("the user %s cannot read %q, which blocks every rewind and clone from this node; "+
+			"as that user, move it out of the data directory", s.cfg.SystemUser, file), nil
+	}
+	if len(overridden) > 0 {
+		return fmt.Sprintf("ALTER SYSTEM overrides the cluster's %s; run 'alter system reset %s' there", strings.Join(overridden, ", "), overridden[0]), nil
+	}
+	return "", nil
 }

@@ -179,13 +179,15 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.PostgresSet
 	if err != nil {
 		return r, err
 	}
+	var roles, conf string
 	if rolesErr != nil && !isDown(rolesErr) {
-		r.Problem = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, rolesErr)
+		roles = fmt.Sprintf("cannot restore the privileges of %s, which a rewind or a clone needs: %v", ReplicaRole, rolesErr)
 	}
 	if problems := slices.Concat(s.overrides(), s.socketProblems(ctx), s.listenProblems(ctx)); len(problems) > 0 {
-		r.Problem = problems[0].What + "; " + problems[0].Remedy
+		conf = problems[0].What + "; " + problems[0].Remedy
 	}
-	r.Problem, r.Unlogged = cmp.Or(files, r.Problem, s.staticProblem()), s.findUnlogged(ctx)
+	r.Problem = cmp.Or(files, conf, roles, r.Problem, s.staticProblem()) // the report holds only one
+	r.Unlogged = s.findUnlogged(ctx)
 	return r, nil
 }
 
