@@ -38,7 +38,7 @@ func (h *host) stallAnswer(ctx context.Context) {
 		return
 	}
 	if !h.handler.task.isRunning(cluster.ServeMinority) {
-		h.handler.Notice()
+		h.handler.Wake()
 		return
 	}
 	h.stalled.Store(false)
@@ -54,7 +54,7 @@ func (h *host) stallDriver(handler *Handler) {
 		return
 	}
 	if !handler.task.isRunning(cluster.Promote) {
-		handler.Notice()
+		handler.Wake()
 		return
 	}
 	h.stalled.Store(false)

@@ -77,10 +77,10 @@ func New(options Options) (*Handler, error) {
 		return nil, err
 	}
 	h := &Handler{Options: o, state: state, background: &background{}, wakeup: make(chan struct{}, 1)}
-	view, task := loadViewCache(o), &task{wake: h.Notice}
+	view, task := loadViewCache(o), &task{wake: h.Wake}
 	units := newAppUnits(o, view)
 	db := &localDatabase{Options: o, state: state}
-	lease := &leaseKeeper{log: o.Log, wake: h.Notice}
+	lease := &leaseKeeper{log: o.Log, wake: h.Wake}
 	h.view, h.units, h.task, h.db, h.lease = view, units, task, db, lease
 
 	h.ancestry = &ancestry{Options: o, state: state, db: db}
@@ -107,7 +107,7 @@ func New(options Options) (*Handler, error) {
 	h.elector = &elector{Options: o, state: state, view: view, db: db, task: task, background: h.background,
 		voter: h.voter, minority: h.minority, lastWrites: h.lastWrites}
 	h.handOver = &handOver{Options: o, state: state, view: view, db: db, units: units, lease: lease,
-		voter: h.voter, elector: h.elector, lastWrites: h.lastWrites, wake: h.Notice, requests: make(chan request, 1)}
+		voter: h.voter, elector: h.elector, lastWrites: h.lastWrites, wake: h.Wake, requests: make(chan request, 1)}
 	h.healer = &healer{Options: o, state: state, view: view, db: db, lease: lease, task: task,
 		eligibility: h.eligibility, lastWrites: h.lastWrites, handOver: h.handOver, progress: h.progress}
 	h.auto = &autoHandOver{Options: o, view: view, db: db, units: units,
@@ -158,8 +158,8 @@ func (h *Handler) Run(ctx context.Context) error {
 	return nil
 }
 
-// Notice makes the driver observe now.
-func (h *Handler) Notice() { wait.Wake(h.wakeup) }
+// Wake makes the driver observe now.
+func (h *Handler) Wake() { wait.Wake(h.wakeup) }
 
 // resume continues after a restart. An active node adopts its session. Whatever was half done
 // begins again from the state fenced.
@@ -191,7 +191,7 @@ func (h *Handler) onView(v cluster.View, ok bool) {
 	if after.Paused() && !before.Paused() {
 		h.lease.disarmDeadman() // there may be no further renewal
 	}
-	h.Notice() // before the disk is waited for
+	h.Wake() // before the disk is waited for
 	h.view.save(before, after)
 }
 
@@ -231,7 +231,7 @@ func (h *Handler) step(ctx context.Context) {
 		h.lease.release(ctx)
 	}
 	if d.To != o.State {
-		h.Notice()
+		h.Wake()
 	}
 }
 

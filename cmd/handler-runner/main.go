@@ -56,6 +56,6 @@ func run(ctx context.Context, host *node.Host) error {
 	group.Go(func() error { return a.watchShutdown(ctx, handler) })
 	group.Go(func() error { return certificates{a, handler}.renewWhenDue(ctx) })
 	group.Go(func() error { return a.watchNodeID(ctx) })
-	group.Go(func() error { return a.noticeVerdicts(ctx, handler.Notice) })
+	group.Go(func() error { return a.noticeVerdicts(ctx, handler.Wake) })
 	return group.Wait()
 }
