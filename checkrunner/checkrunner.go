@@ -193,21 +193,21 @@ func (r *checkRunner) watchViews(ctx context.Context) {
 func (r *checkRunner) onView(v cluster.View) {
 	before := r.situation.Load()
 	after := &situation{view: v, known: true, changed: before.changed, maintenanceChanged: before.maintenanceChanged}
-	moved := before.known && (before.view.Elected.Epoch != v.Elected.Epoch ||
+	activeChanged := before.known && (before.view.Elected.Epoch != v.Elected.Epoch ||
 		before.view.Elected.Node != v.Elected.Node || !sameLeader(before.view.Leader, v.Leader))
-	if moved || !before.known {
+	if activeChanged || !before.known {
 		after.changed = time.Now()
 	}
-	switched := !before.view.Maintenance().Equal(v.Maintenance())
-	if switched {
+	maintenanceChanged := !before.view.Maintenance().Equal(v.Maintenance())
+	if maintenanceChanged {
 		after.maintenanceChanged = time.Now()
 	}
 	r.situation.Store(after)
-	if moved || !before.known {
+	if activeChanged || !before.known {
 		r.kick(cluster.CheckRole, cluster.CheckServices)
 		r.kickAppChecks("")
 	}
-	if switched {
+	if maintenanceChanged {
 		r.kick(cluster.CheckServices)
 	}
 	was, is := before.view.Options(r.Node), v.Options(r.Node)

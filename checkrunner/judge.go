@@ -21,7 +21,7 @@ const (
 	tolerated               // wrong, but expected while the active node changes or a unit starts
 	transient               // wrong, but often only briefly: the TTL decides
 	bad                     // an error
-	unstarted               // like bad, but the first start of a unit ends it
+	unstarted               // bad, because a unit has not started yet; its start is tolerated
 )
 
 func (h health) String() string {

@@ -15,6 +15,7 @@ const (
 	retryEvery     = time.Second            // retry of an unreachable Consul or unit manager
 	retrySoon      = 100 * time.Millisecond // first retry of the idle database connection
 	stableAfter    = time.Second            // a connection that lasts this long resets the back-off
+	measureTimeout = time.Second            // for one measurement, before check_ttl_multiplier
 	postTimeout    = 2 * time.Second        // for one call to the local agent
 	syncCheckEvery = 5 * time.Second        // between comparisons with Consul's servers
 	syncCheckSoon  = time.Second            // the same, after a difference
@@ -57,7 +58,7 @@ func (r *checkRunner) loop(ctx context.Context, c *check) {
 
 // step measures, decides and posts once.
 func (r *checkRunner) step(ctx context.Context, c *check) decision {
-	limit, cancel := context.WithTimeout(ctx, r.nodeOptions().Stretch(time.Second))
+	limit, cancel := context.WithTimeout(ctx, r.nodeOptions().Stretch(measureTimeout))
 	began := time.Now()
 	f := c.measure(limit)
 	cancel()
