@@ -40,7 +40,7 @@ func removeACLs(fd int, isDir bool) error {
 		names = append(names, "system.posix_acl_default")
 	}
 	for _, name := range names {
-		err := unix.Removexattr(fmt.Sprintf("/proc/self/fd/%d", fd), name)
+		err := unix.Removexattr(procPath(fd), name)
 		if err != nil && !errors.Is(err, unix.ENODATA) && !errors.Is(err, unix.EOPNOTSUPP) {
 			return fmt.Errorf("remove the ACL: %w", err)
 		}

@@ -2,7 +2,6 @@ package tree
 
 import (
 	"errors"
-	"fmt"
 	"io"
 	"io/fs"
 	"os"
@@ -249,7 +248,7 @@ func setMeta(f *os.File, m Meta, foreignACL bool) error {
 	if err != nil {
 		return err
 	}
-	if err := unix.UtimesNano(fmt.Sprintf("/proc/self/fd/%d", f.Fd()), []unix.Timespec{t, t}); err != nil {
+	if err := unix.UtimesNano(procPath(int(f.Fd())), []unix.Timespec{t, t}); err != nil {
 		return &fs.PathError{Op: "set the time of", Path: f.Name(), Err: err}
 	}
 	return nil

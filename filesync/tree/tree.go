@@ -60,7 +60,10 @@ func OpenExactly(dir string) (*Dir, error) {
 func (d *Dir) Close() { _ = unix.Close(d.fd) }
 
 // ProcPath names the open directory for system calls that take only paths.
-func (d *Dir) ProcPath() string { return fmt.Sprintf("/proc/self/fd/%d", d.fd) }
+func (d *Dir) ProcPath() string { return procPath(d.fd) }
+
+// procPath names an open file, even if its name has since been replaced by a link.
+func procPath(fd int) string { return fmt.Sprintf("/proc/self/fd/%d", fd) }
 
 // IsMissing reports whether err means that a name, or a directory above it, does not exist.
 func IsMissing(err error) bool {
