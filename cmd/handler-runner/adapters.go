@@ -130,11 +130,11 @@ func (a *adapters) waitForUploads(ctx context.Context, w cluster.FilesWait) erro
 // announcer returns what publishes this node's role in DNS.
 func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 	n := a.host.Record.Node
-	ttl := func() time.Duration { return h.View().Options(n.Name).Stretch(roleTTL) }
 	return &announcer{
-		role: h.Role, keep: a.reg.Agent.KeepAnnounced, ttl: ttl, log: a.host.Log,
-		announce: func(ctx context.Context, r cluster.Role) error {
-			return a.reg.Agent.Announce(ctx, n, r, address.MAC(a.host.Config.Address.Prefix), ttl())
+		role: h.Role, keep: a.reg.Agent.KeepAnnounced, log: a.host.Log,
+		ttl: func() time.Duration { return h.View().Options(n.Name).Stretch(roleTTL) },
+		announce: func(ctx context.Context, r cluster.Role, ttl time.Duration) error {
+			return a.reg.Agent.Announce(ctx, n, r, address.MAC(a.host.Config.Address.Prefix), ttl)
 		},
 	}
 }

@@ -25,7 +25,7 @@ const (
 // announcer keeps this node's role up to date in Consul's DNS.
 type announcer struct {
 	role     func() cluster.Role
-	announce func(context.Context, cluster.Role) error
+	announce func(ctx context.Context, role cluster.Role, ttl time.Duration) error
 	keep     func(context.Context) error // wraps registry.ErrNotRegistered if nothing is announced
 	ttl      func() time.Duration
 	log      *slog.Logger
@@ -35,6 +35,8 @@ type announcer struct {
 	since     time.Time // when the node last had the announced role
 	kept      time.Time // when the TTL was last renewed
 	notBefore time.Time // of the next announcement
+
+	keepEvery time.Duration // follows from the announced TTL, which ttl may no longer return
 }
 
 // run announces the role until ctx ends.
@@ -62,15 +64,16 @@ func (n *announcer) step(ctx context.Context, now time.Time) {
 		if now.Before(n.notBefore) {
 			return
 		}
-		err := n.announce(ctx, role)
+		ttl := n.ttl()
+		err := n.announce(ctx, role, ttl)
 		if err != nil {
 			n.known, n.notBefore = false, now.Add(announceAgain)
 			n.log.Debug("role not announced", "role", string(role), "error", err)
 			return
 		}
 		n.log.Info("announced in DNS", "role", string(role))
-		n.announced, n.known, n.since, n.kept = role, true, now, now
-	case now.Sub(n.kept) >= n.ttl()/4:
+		n.announced, n.known, n.since, n.kept, n.keepEvery = role, true, now, now, ttl/4
+	case now.Sub(n.kept) >= n.keepEvery:
 		err := n.keep(ctx)
 		if errors.Is(err, registry.ErrNotRegistered) {
 			n.known = false // the agent has lost it

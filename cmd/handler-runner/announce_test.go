@@ -20,13 +20,15 @@ type dns struct {
 	kept    int
 	silent  bool // nothing can be announced
 	nothing bool // nothing is announced, as the agent knows it
+
+	longer time.Duration // what check_ttl_multiplier adds to roleTTL
 }
 
 // play lets an announcer of the node run while things happen to it; pass lets time pass.
 func (d *dns) play(ctx context.Context, happens func(d *dns, pass func(time.Duration))) {
 	n := &announcer{
 		role: func() cluster.Role { return d.role },
-		announce: func(_ context.Context, r cluster.Role) error {
+		announce: func(_ context.Context, r cluster.Role, _ time.Duration) error {
 			if d.silent {
 				return errors.New("no leader")
 			}
@@ -40,7 +42,7 @@ func (d *dns) play(ctx context.Context, happens func(d *dns, pass func(time.Dura
 			d.kept++
 			return nil
 		},
-		ttl: func() time.Duration { return roleTTL },
+		ttl: func() time.Duration { return roleTTL + d.longer },
 		log: slog.New(slog.DiscardHandler),
 	}
 	now := time.Unix(0, 0)
@@ -115,6 +117,17 @@ func TestAnnouncementIsKept(t *testing.T) {
 			if pass(roleTTL / 2); d.kept == before {
 				t.Error("the announcement was not refreshed within half of its TTL")
 			}
+		}
+	})
+}
+
+// The agent keeps the TTL of the announcement, whatever check_ttl_multiplier has become since.
+func TestAnnouncementIsKeptAfterTheMultiplierWasRaised(t *testing.T) {
+	(&dns{role: cluster.RoleActive}).play(t.Context(), func(d *dns, pass func(time.Duration)) {
+		pass(time.Second)
+		d.longer = 9 * roleTTL
+		if pass(roleTTL / 2); d.kept == 0 {
+			t.Error("the announcement was not refreshed within half of its TTL")
 		}
 	})
 }
