@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
+	"github.com/understudy-ha/understudy/internal/wait"
 )
 
 var _ Postgres = (*fakePG)(nil)
@@ -61,6 +62,7 @@ type fakePG struct {
 	foreign  bool // the directory is another database's, whose server accepts no session from us
 
 	running       bool
+	sessionHangs  bool // a session ignores its termination, as in a dblink to a silent host
 	frozen        bool // its processes are stopped, and the rest of the host runs
 	outside       bool // it runs outside its unit
 	primary       bool
@@ -302,7 +304,7 @@ func (p *fakePG) SetQuorum(ctx context.Context, q cluster.Quorum) error {
 	return p.change(q, p.primary)
 }
 
-func (p *fakePG) AllowClients(_ context.Context, open bool) error {
+func (p *fakePG) AllowClients(ctx context.Context, open bool) error {
 	p.h.w.mu.Lock()
 	defer p.h.w.mu.Unlock()
 	if !p.running {
@@ -312,7 +314,13 @@ func (p *fakePG) AllowClients(_ context.Context, open bool) error {
 		p.pending, p.waiting = nil, nil
 	}
 	p.h.w.flow()
-	return nil
+	var err error
+	for !open && p.primary && p.sessionHangs && err == nil {
+		p.h.w.mu.Unlock()
+		err = wait.Sleep(ctx, 101*time.Millisecond)
+		p.h.w.mu.Lock()
+	}
+	return err
 }
 
 func (p *fakePG) Checkpoint(ctx context.Context) error {

@@ -322,12 +322,15 @@ func (h *handOver) waitForSavedFiles(ctx context.Context, r request, nodes []str
 }
 
 // recheckClaim denies clients and judges the claim again. If a client has committed meanwhile, this
-// node stays active, and markReady undoes the hand-over. c may be nil.
+// node stays active, and markReady undoes the hand-over. The same holds if a session ignores its
+// termination: that can last for hours, in which no node would serve. c may be nil.
 func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if c == nil {
 		return nil
 	}
-	if err := h.Postgres.AllowClients(ctx, false); err != nil {
+	deny, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	if err := h.Postgres.AllowClients(deny, false); err != nil {
 		return err
 	}
 	own := election.Answer{Node: h.Node}

@@ -246,6 +246,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"upgrade-postgres": func(_ *world, h *host, _ []string) error { h.pg.upgraded = true; return nil },
 	"block-replay":     func(_ *world, h *host, _ []string) error { h.pg.conflict = true; return nil },
 	"hang-session":     func(_ *world, h *host, _ []string) error { h.pg.conflict, h.pg.overdue = true, true; return nil },
+	"hang-dblink":      func(_ *world, h *host, _ []string) error { h.pg.sessionHangs = true; return nil },
 	"pause-replay":     func(_ *world, h *host, _ []string) error { h.pg.paused = true; return nil },
 	"hang-replay":      func(_ *world, h *host, _ []string) error { h.pg.hungAt = h.pg.lsn(); return nil },
 	"tear-segment":     func(_ *world, h *host, _ []string) error { h.pg.tornRecord, h.pg.tornSegment = true, true; return nil },
