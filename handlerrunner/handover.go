@@ -44,8 +44,11 @@ var errCannotLock = errors.New("cannot take the leader lock")
 // errLacksAddress refuses a target that clients could not reach.
 var errLacksAddress = errors.New("cannot take the address")
 
-// errLacksWAL ends a hand-over that has denied clients, and would lose commits.
-var errLacksWAL = errors.New("the last commits have not reached")
+// These errors end a hand-over that has denied clients, and would lose commits.
+var (
+	errLacksWAL       = errors.New("the last commits have not reached")
+	errSessionsRemain = errors.New("the clients' sessions have not ended")
+)
 
 // request asks the driver for a hand-over or a forced election.
 type request struct {
@@ -193,7 +196,8 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	}
 	h.Journal.Write(cluster.EventHandOver, view.Elected.Epoch, text, cluster.HandOver{To: r.target, Why: r.why, Manual: r.manual})
 	if err := h.stopApplication(ctx, r, successors); err != nil {
-		if r.claim != nil || errors.Is(err, errLacksWAL) { // at once, even if Consul is down
+		if r.claim != nil || errors.Is(err, errLacksWAL) || errors.Is(err, errSessionsRemain) {
+			// At once, even if Consul is down.
 			err = errors.Join(err, h.Postgres.AllowClients(ctx, true))
 		}
 		return fmt.Errorf("hand over: %w", err)
@@ -248,19 +252,19 @@ func (h *handOver) waitForLastCommits(ctx context.Context, r request, nodes []st
 	}
 	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
+	if err := h.denyClients(ctx); err != nil {
+		return err
+	}
 	var end wal.LSN
 	lagging := nodes
-	err := h.Postgres.AllowClients(ctx, false)
-	if err == nil {
-		err = wait.Until(ctx, walPoll, func() (bool, error) {
-			db, err := h.Postgres.Observe(ctx)
-			if end = cmp.Or(end, db.Position.LSN); err != nil || end == 0 {
-				return false, err
-			}
-			lagging = without(lagging, db.FlushedUpTo(end)...)
-			return len(lagging) == 0, nil
-		})
-	}
+	err := wait.Until(ctx, walPoll, func() (bool, error) {
+		db, err := h.Postgres.Observe(ctx)
+		if end = cmp.Or(end, db.Position.LSN); err != nil || end == 0 {
+			return false, err
+		}
+		lagging = without(lagging, db.FlushedUpTo(end)...)
+		return len(lagging) == 0, nil
+	})
 	if err == nil {
 		return nil
 	}
@@ -270,6 +274,18 @@ func (h *handOver) waitForLastCommits(ctx context.Context, r request, nodes []st
 	}
 	return fmt.Errorf("%w %s within %s, so %s stays active; %s: %w",
 		errLacksWAL, strings.Join(lagging, " and "), stopTimeout, h.Node, advice, err)
+}
+
+// denyClients ends the clients' sessions, and admits no new ones. It gives up after stopTimeout: a
+// session can ignore its termination for hours, and no node serves meanwhile.
+func (h *handOver) denyClients(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	if err := h.Postgres.AllowClients(ctx, false); err != nil {
+		return fmt.Errorf("%w, so %s stays active; look for one that hangs in pg_stat_activity: %w",
+			errSessionsRemain, h.Node, err)
+	}
+	return nil
 }
 
 // stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.
@@ -322,15 +338,12 @@ func (h *handOver) waitForSavedFiles(ctx context.Context, r request, nodes []str
 }
 
 // recheckClaim denies clients and judges the claim again. If a client has committed meanwhile, this
-// node stays active, and markReady undoes the hand-over. The same holds if a session ignores its
-// termination: that can last for hours, in which no node would serve. c may be nil.
+// node stays active, and markReady undoes the hand-over. c may be nil.
 func (h *handOver) recheckClaim(ctx context.Context, c *claim) error {
 	if c == nil {
 		return nil
 	}
-	deny, cancel := context.WithTimeout(ctx, stopTimeout)
-	defer cancel()
-	if err := h.Postgres.AllowClients(deny, false); err != nil {
+	if err := h.denyClients(ctx); err != nil {
 		return err
 	}
 	own := election.Answer{Node: h.Node}
