@@ -232,8 +232,12 @@ func (u *appUnits) wasRunning(unit string) cluster.Tri {
 // runs at times, so a recent failure counts too.
 func (u *appUnits) problem(units []string) string {
 	for _, unit := range units {
-		if u.wasRunning(unit) != cluster.Yes {
+		switch u.wasRunning(unit) {
+		case cluster.No:
 			return fmt.Sprintf("its unit %s does not run", unit)
+		case cluster.Unknown:
+			return fmt.Sprintf("its unit %s is starting or stopping, or systemd does not answer", unit)
+		case cluster.Yes:
 		}
 		u.mu.Lock()
 		failedAt := u.failedAt[unit]

@@ -273,3 +273,14 @@ func TestHangingQueriesDoNotOutlastTheLease(t *testing.T) {
 		})
 	}
 }
+
+// A unit may well run while systemd hangs.
+func TestAUnitOfUnknownStateIsNotCalledStopped(t *testing.T) {
+	systemd := &limitedUnits{}
+	systemd.hasJob = true
+	u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, &viewCache{})
+	_ = u.start(t.Context(), []string{"web"})
+	if got, want := u.problem([]string{"web"}), "its unit web is starting or stopping, or systemd does not answer"; got != want {
+		t.Errorf("the problem is %q, want %q", got, want)
+	}
+}
