@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -121,6 +122,36 @@ func TestAnIgnoredMountSurvivesTheRenameOfItsParent(t *testing.T) {
 	b.stillHas("anna/archive/2025", "on the share")
 	a.sendTo(b)
 	inSync(t, 1, b)
+}
+
+// Even root cannot stat another user's FUSE mount, or one whose server is gone or does not answer.
+func TestAnIgnoredMountNeedNotWork(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	for _, fault := range []string{"private", "dead", "hung"} {
+		t.Run(fault, func(t *testing.T) {
+			_, a, b := ignoring(t, "/share")
+			server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
+			if err != nil {
+				t.Skip(err)
+			}
+			defer server.Close()
+			user := map[string]int{"private": 1234}[fault]
+			options := fmt.Sprintf("fd=%d,rootmode=40000,user_id=%d,group_id=0", server.Fd(), user)
+			must(t, os.Mkdir(a.path("share"), 0o755))
+			must(t, syscall.Mount("share", a.path("share"), "fuse", 0, options))
+			defer func() { must(t, syscall.Unmount(a.path("share"), syscall.MNT_DETACH)) }()
+			if fault == "dead" {
+				server.Close()
+			}
+			a.stop()
+			a.run()
+			a.write("upload", "data")
+			must(t, a.waitForUpload())
+			b.stillHas("upload", "data")
+		})
+	}
 }
 
 // A temporary file stays behind if its directory is renamed, or its disk fails, while it is

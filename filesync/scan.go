@@ -95,10 +95,13 @@ func stampOf(info tree.Info) uint64 {
 
 // stat describes a name. The stamp is zero if there is nothing to sync under that name.
 func (f *folder) stat(root *tree.Dir, name string) (info tree.Info, stamp uint64, err error) {
+	if f.patterns.Ignores(name, true) { // it may be a mount that fails or hangs
+		return tree.Info{}, 0, nil
+	}
 	switch info, err = root.Stat(name); {
 	case tree.IsMissing(err):
 		return tree.Info{}, 0, nil
-	case err != nil, info.IsSpecial(), f.patterns.Ignores(name, info.Mode.IsDir()):
+	case err != nil, info.IsSpecial(), !info.Mode.IsDir() && f.patterns.Ignores(name, false):
 		return tree.Info{}, 0, err
 	}
 	return info, stampOf(info), nil
@@ -246,18 +249,22 @@ func (s *scan) list(name string) ([]string, error) {
 		}
 	})
 	for _, base := range bases {
-		child := path.Join(name, base)
-		info, err := dir.Stat(base)
-		switch {
+		switch child := path.Join(name, base); {
 		case s.isLeftover(base):
 			_ = dir.Remove(base) // or the next scan does
-		case err == nil && !info.Mode.IsDir() && stampOf(info) == s.entry(child).Stamp && !s.patterns.Ignores(child, false):
+		case !s.patterns.Ignores(child, false) && hasFileStamp(dir, base, s.entry(child).Stamp):
 			delete(visit, child)
 		default:
 			visit[child] = true
 		}
 	}
 	return slices.Collect(maps.Keys(visit)), nil
+}
+
+// hasFileStamp reports whether a name has a stamp, and is no directory.
+func hasFileStamp(dir *tree.Dir, base string, stamp uint64) bool {
+	info, err := dir.Stat(base)
+	return err == nil && !info.Mode.IsDir() && stampOf(info) == stamp
 }
 
 // examine reads the content of a name, and adds it to the batch if it has changed.
