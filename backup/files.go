@@ -186,6 +186,9 @@ type walker struct {
 
 // visit adds the entry base of parent under a name, and all that is below it.
 func (w *walker) visit(parent *tree.Dir, base, name string) error {
+	if !w.Covers(cluster.FilePath(name), true) { // it may be a mount that fails or hangs
+		return nil
+	}
 	info, err := parent.Stat(base)
 	switch file := filepath.Join(w.dir, name); {
 	case errors.Is(err, syscall.EINVAL): // it was a link a moment ago

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -136,6 +137,26 @@ func TestRevisionsAreReadAfterTheNodeGetsANewKey(t *testing.T) {
 	must(t, os.WriteFile(r.host.Layout.Config, []byte("config: [{path: /etc/notes}]"), 0o644))
 	_, err := r.observeRoots(t.Context(), cluster.FilesReport{})
 	must(t, err)
+}
+
+// Even root cannot stat another user's FUSE mount.
+func TestWalkDoesNotLookAtAnIgnoredMount(t *testing.T) {
+	t.Parallel()
+	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
+	if err != nil || os.Geteuid() != 0 {
+		t.Skip("it needs root and /dev/fuse")
+	}
+	defer server.Close()
+	dir := t.TempDir()
+	share, options := dir+"/uploads/share", fmt.Sprintf("fd=%d,rootmode=40000,user_id=1234,group_id=0", server.Fd())
+	must(t, errors.Join(os.MkdirAll(share, 0o755), unix.Mount("share", share, "fuse", 0, options)))
+	defer func() { must(t, unix.Unmount(share, unix.MNT_DETACH)) }()
+	patterns, err := ignores.Parse(dir, []string{"/share"})
+	must(t, err)
+	files, err := Roots{dir, map[cluster.FilePath]*ignores.Patterns{"/uploads": &patterns}}.Walk()
+	if must(t, err); len(files) != 1 {
+		t.Errorf("Walk lists %v", files)
+	}
 }
 
 // The application's user swaps a directory with a link, after Walk has seen the directory.
