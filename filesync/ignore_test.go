@@ -1,9 +1,12 @@
 package filesync
 
 import (
+	"os"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
 func TestAnIncludedContentIsSyncedWithItsDirectory(t *testing.T) {
@@ -32,5 +35,31 @@ func TestAPatternThatComesTooLateIsReported(t *testing.T) {
 	warnings := a.report().Warnings
 	if !slices.ContainsFunc(warnings, func(w string) bool { return strings.Contains(w, `"!audit.log"`) }) {
 		t.Errorf("the warnings are %q", warnings)
+	}
+}
+
+// Each wait and each report walks the names in which two indexes differ. A pattern for temporary
+// files can match millions of deleted names, and those must not differ for ever.
+func TestNodesAgreeOnDeletedNamesThatAreIgnoredNow(t *testing.T) {
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
+	st.activate("a", 1)
+	a.run()
+	a.write("x.part", "first")
+	a.sendTo()
+	must(t, os.Remove(a.path("x.part")))
+	eventually(t, "a has the deletion", func() bool { return a.engine.folders[0].entry("x.part").State == replica.Deleted })
+	a.stop()
+	for _, n := range nodes {
+		n.opts.Folders[0].Ignore = []string{"*.ignored", "*.part"}
+		n.write("x.part", n.name)
+		n.run()
+	}
+	eventually(t, "b has the deletion", func() bool { return b.engine.folders[0].entry("x.part").State == replica.Deleted })
+	a.sendTo(b)
+	for _, n := range nodes {
+		if got := n.read("x.part"); got != n.name {
+			t.Errorf("the ignored file on %s has become %q", n.name, got)
+		}
 	}
 }

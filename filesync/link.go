@@ -288,7 +288,9 @@ func (l *link) IndexUpdate(_ protocol.Connection, update *protocol.IndexUpdate) 
 			return err
 		}
 		// Nothing is taken from a runner, and it could choose a name that takes hours to match.
-		if !l.peer.runner && f.patterns.Ignores(e.Name, e.IsDir() || e.State != replica.Present) {
+		// A deletion leaves an ignored file alone. Without it, the two indexes would differ for ever.
+		mayIgnore := !l.peer.runner && e.State != replica.Deleted
+		if mayIgnore && f.patterns.Ignores(e.Name, e.IsDir() || e.State != replica.Present) {
 			e = &replica.Entry{Name: e.Name}
 		}
 		entries = append(entries, e)
