@@ -282,7 +282,14 @@ func TestAHungDiskUnderAReplacedFileBlocksNoReport(t *testing.T) {
 	must(t, unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE)) // starts a write that hangs
 
 	running.Go(func() { u.add(unlinkedFile{File: file}) })
-	eventually(t, "the close has begun", func() bool { _, err := file.Stat(); return err != nil })
+	// A call on the file could hold its last reference, and would then hang in the close itself.
+	eventually(t, "only the close is left", func() bool {
+		if !u.mounted.mu.TryLock() {
+			return false
+		}
+		defer u.mounted.mu.Unlock()
+		return len(u.mounted.files) > 0
+	})
 	var reported atomic.Bool
 	running.Go(func() { reported.Store(u.problem(false) == nil) })
 	eventually(t, "the report returns without a problem", reported.Load)
