@@ -142,10 +142,11 @@ func TestRevisionsAreReadAfterTheNodeGetsANewKey(t *testing.T) {
 // Even root cannot stat another user's FUSE mount.
 func TestWalkDoesNotLookAtAnIgnoredMount(t *testing.T) {
 	t.Parallel()
-	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-	if err != nil || os.Geteuid() != 0 {
-		t.Skip("it needs root and /dev/fuse")
+	if os.Geteuid() != 0 {
+		t.Skip("it needs root")
 	}
+	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
+	must(t, err)
 	defer server.Close()
 	dir := t.TempDir()
 	share, options := dir+"/uploads/share", fmt.Sprintf("fd=%d,rootmode=40000,user_id=1234,group_id=0", server.Fd())

@@ -133,9 +133,7 @@ func TestAnIgnoredMountNeedNotWork(t *testing.T) {
 		t.Run(fault, func(t *testing.T) {
 			_, a, b := ignoring(t, "/share")
 			server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-			if err != nil {
-				t.Skip(err)
-			}
+			must(t, err)
 			defer server.Close()
 			user := map[string]int{"private": 1234}[fault]
 			options := fmt.Sprintf("fd=%d,rootmode=40000,user_id=%d,group_id=0", server.Fd(), user)
