@@ -287,6 +287,9 @@ func readBlock(root *tree.Dir, name string, offset int64, size int) ([]byte, err
 
 // install changes the folder and completes New. The caller holds the folder's writing lock.
 func (j *job) install() error {
+	if j.change() == noChange { // a deleted name may lie in an ignored mount that hangs
+		return j.changeDisk()
+	}
 	root := j.root
 	defer func() { j.root = root }()
 	return root.Beside(j.New.Name, func(beside *tree.Dir) error {

@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -148,6 +149,53 @@ func TestAnIgnoredMountNeedNotWork(t *testing.T) {
 			a.write("upload", "data")
 			must(t, a.waitForUpload())
 			b.stillHas("upload", "data")
+		})
+	}
+}
+
+// mountHung mounts a file system that never answers. Until the test ends, whoever enters it hangs.
+func (s *testNode) mountHung(name string) {
+	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
+	if err != nil {
+		s.t.Skip(err)
+	}
+	options := fmt.Sprintf("fd=%d,rootmode=40000,user_id=0,group_id=0", server.Fd())
+	must(s.t, os.MkdirAll(s.path(name), 0o755))
+	must(s.t, syscall.Mount(name, s.path(name), "fuse", 0, options))
+	s.t.Cleanup(func() { must(s.t, syscall.Unmount(s.path(name), syscall.MNT_DETACH)) })
+	context.AfterFunc(s.t.Context(), func() { server.Close() }) // before the engines stop
+}
+
+// A directory was synced before it became an ignored mount. The indexes still know names in it.
+func TestFormerNamesLeadIntoNoIgnoredMount(t *testing.T) {
+	if !isRoot(t) {
+		return
+	}
+	for _, state := range []string{"deleted", "present"} {
+		t.Run(state, func(t *testing.T) {
+			_, a, b := ignoring(t)
+			a.write("share/2025/doc", "1")
+			a.sendTo(b)
+			if b.stop(); state == "deleted" {
+				must(t, os.RemoveAll(a.path("share/2025")))
+				a.sendTo()
+			}
+			a.stop()
+			for _, n := range []*testNode{a, b} {
+				n.opts.Folders[0].Ignore = []string{"*.ignored", "/share"}
+			}
+			if state == "deleted" { // b forgets its names first, so only the deletions can lead there
+				b.run()
+				b.sendTo()
+				b.stop()
+			}
+			b.mountHung("share")
+			a.run()
+			b.run()
+			a.write("upload", "data")
+			must(t, a.wait(time.Minute, b))
+			a.write("upload", "later")
+			must(t, a.wait(time.Minute, b))
 		})
 	}
 }

@@ -357,7 +357,9 @@ func (s *scan) record() error {
 		return nil
 	}
 	for _, f := range batch {
-		touched[path.Dir(f.name)] = true
+		if !f.ignored { // or its directory may be a mount that fails or hangs
+			touched[path.Dir(f.name)] = true
+		}
 		if f.stamp != 0 {
 			touched[f.name] = true
 		}
