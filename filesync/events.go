@@ -51,6 +51,8 @@ func (e *events) step(s replica.Step, name cluster.FilePath, noVersion bool) {
 		key = tallyKey{action: replica.Follow}
 	case s.Old.Kind == replica.Dir || s.New.Kind == replica.Dir:
 		return
+	case key.removal && s.Old.State != replica.Present: // nothing was there, or it is ignored
+		return
 	case s.Old.Unversioned() && !s.Old.SameData(s.New.Content):
 		key = tallyKey{action: replica.Revert}
 	case s.Action == replica.Follow, s.Action == replica.Keep, s.Action == replica.Repair:

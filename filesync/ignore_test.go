@@ -5,7 +5,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
@@ -61,5 +63,16 @@ func TestNodesAgreeOnDeletedNamesThatAreIgnoredNow(t *testing.T) {
 		if got := n.read("x.part"); got != n.name {
 			t.Errorf("the ignored file on %s has become %q", n.name, got)
 		}
+	}
+}
+
+// The history must not say that files were removed while they are still there.
+func TestADeletionThatRemovesNothingIsNoEvent(t *testing.T) {
+	var recorded []string
+	e := newEvents("a", func(message string) { recorded = append(recorded, message) })
+	deletion := &replica.Entry{Name: "x.ignored", State: replica.Deleted}
+	e.step(replica.Step{Action: replica.Merge, Peer: "b", Old: &replica.Entry{}, New: deletion}, "/data/x.ignored", false)
+	if e.update(cluster.FilesReport{At: time.Now().Add(time.Minute)}, nil); len(recorded) > 0 {
+		t.Errorf("the history has %q", recorded)
 	}
 }
