@@ -47,7 +47,7 @@ var errLacksAddress = errors.New("cannot take the address")
 // These errors end a hand-over that has denied clients, and would lose commits.
 var (
 	errLacksWAL       = errors.New("the last commits have not reached")
-	errSessionsRemain = errors.New("the clients' sessions have not ended")
+	errSessionsRemain = errors.New("cannot end the clients' sessions")
 )
 
 // request asks the driver for a hand-over or a forced election.
@@ -281,11 +281,15 @@ func (h *handOver) waitForLastCommits(ctx context.Context, r request, nodes []st
 func (h *handOver) denyClients(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
-	if err := h.Postgres.AllowClients(ctx, false); err != nil {
+	switch err := h.Postgres.AllowClients(ctx, false); {
+	case err == nil:
+		return nil
+	case ctx.Err() == nil: // it has failed without waiting for a session
+		return fmt.Errorf("%w: %w", errSessionsRemain, err)
+	default:
 		return fmt.Errorf("%w, so %s stays active; look for one that hangs in pg_stat_activity: %w",
 			errSessionsRemain, h.Node, err)
 	}
-	return nil
 }
 
 // stopLeaderUnits fails if the hand-over has become impossible while the units were slow to stop.
