@@ -142,9 +142,6 @@ func TestRevisionsAreReadAfterTheNodeGetsANewKey(t *testing.T) {
 // Even root cannot stat another user's FUSE mount.
 func TestWalkDoesNotLookAtAnIgnoredMount(t *testing.T) {
 	t.Parallel()
-	if os.Geteuid() != 0 {
-		t.Skip("it needs root")
-	}
 	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
 	must(t, err)
 	defer server.Close()

@@ -288,7 +288,8 @@ func (l *link) IndexUpdate(_ protocol.Connection, update *protocol.IndexUpdate) 
 			return err
 		}
 		// Nothing is taken from a runner, and it could choose a name that takes hours to match.
-		// A deletion leaves an ignored file alone. Without it, the two indexes would differ for ever.
+		// The deletion of an ignored name is taken, or the two indexes would differ for ever. It
+		// leaves an ignored file on the disk alone.
 		mayIgnore := !l.peer.runner && e.State != replica.Deleted
 		if mayIgnore && f.patterns.Ignores(e.Name, e.IsDir() || e.State != replica.Present) {
 			e = &replica.Entry{Name: e.Name}

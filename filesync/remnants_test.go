@@ -133,14 +133,7 @@ func TestAnIgnoredMountNeedNotWork(t *testing.T) {
 	for _, fault := range []string{"private", "dead", "hung"} {
 		t.Run(fault, func(t *testing.T) {
 			_, a, b := ignoring(t, "/share")
-			server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-			must(t, err)
-			defer server.Close()
-			user := map[string]int{"private": 1234}[fault]
-			options := fmt.Sprintf("fd=%d,rootmode=40000,user_id=%d,group_id=0", server.Fd(), user)
-			must(t, os.Mkdir(a.path("share"), 0o755))
-			must(t, syscall.Mount("share", a.path("share"), "fuse", 0, options))
-			defer func() { must(t, syscall.Unmount(a.path("share"), syscall.MNT_DETACH)) }()
+			server := a.mountHung("share", map[string]int{"private": 1234}[fault])
 			if fault == "dead" {
 				server.Close()
 			}
@@ -153,17 +146,17 @@ func TestAnIgnoredMountNeedNotWork(t *testing.T) {
 	}
 }
 
-// mountHung mounts a file system that never answers. Until the test ends, whoever enters it hangs.
-func (s *testNode) mountHung(name string) {
+// mountHung mounts a file system that never answers. If its user enters it, that call hangs until
+// the server is closed or the test ends. Other users are refused.
+func (s *testNode) mountHung(name string, user int) (server *os.File) {
 	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-	if err != nil {
-		s.t.Skip(err)
-	}
-	options := fmt.Sprintf("fd=%d,rootmode=40000,user_id=0,group_id=0", server.Fd())
+	must(s.t, err)
+	options := fmt.Sprintf("fd=%d,rootmode=40000,user_id=%d,group_id=0", server.Fd(), user)
 	must(s.t, os.MkdirAll(s.path(name), 0o755))
 	must(s.t, syscall.Mount(name, s.path(name), "fuse", 0, options))
 	s.t.Cleanup(func() { must(s.t, syscall.Unmount(s.path(name), syscall.MNT_DETACH)) })
 	context.AfterFunc(s.t.Context(), func() { server.Close() }) // before the engines stop
+	return server
 }
 
 // A directory was synced before it became an ignored mount. The indexes still know names in it.
@@ -189,7 +182,7 @@ func TestFormerNamesLeadIntoNoIgnoredMount(t *testing.T) {
 				b.sendTo()
 				b.stop()
 			}
-			b.mountHung("share")
+			b.mountHung("share", 0)
 			a.run()
 			b.run()
 			a.write("upload", "data")
