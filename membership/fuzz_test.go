@@ -6,6 +6,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/understudy-ha/understudy/api"
@@ -20,18 +21,38 @@ func FuzzJoinRequest(f *testing.F) {
 	if err := errors.Join(a.Certs.NewCA("c1"), a.Certs.NewGossipKey()); err != nil {
 		f.Fatal(err)
 	}
-	view := cluster.View{Info: &cluster.Info{ID: "c1"}, Nodes: map[string]cluster.Node{
-		"n1": {Name: "n1", Address: "10.0.0.1", Kind: cluster.Manager},
-		"n2": {Name: "n2", Address: "fd00::2", Kind: cluster.Manager},
-	}}
-	for _, address := range []string{"10.0.0.3", "10.0.0.1", "::ffff:10.0.0.1", "FD00:0::2", "fd00::2%eth0"} {
+	// The members of a cluster share an address family, so each family needs a view.
+	viewFor := func(address string) cluster.View {
+		n1 := cluster.Node{Name: "n1", Address: "10.0.0.1", Kind: cluster.Manager}
+		if strings.Contains(address, ":") {
+			n1.Address = "fd00::1"
+		}
+		return cluster.View{Info: &cluster.Info{ID: "c1"}, Nodes: map[string]cluster.Node{"n1": n1}}
+	}
+	for _, seed := range []struct {
+		address string
+		isValid bool
+	}{
+		{"10.0.0.3", true}, {"fd00::3", true}, {"10.0.0.1", false}, {"fd00::1", false},
+		{"::ffff:10.0.0.1", false}, {"FD00:0::1", false}, {"fd00::1%eth0", false},
+	} {
 		for _, kind := range []cluster.Kind{cluster.Manager, cluster.Runner} {
-			f.Add(fmt.Appendf(nil, `{"node": {"name": "n3", "address": %q, "kind": %q, "version": "v1"}}`, address, kind))
+			n := cluster.Node{Name: "n3", Address: seed.address, Kind: kind, Version: "v1"}
+			// A refused request is not examined, so some seeds must be valid.
+			if err := a.validate(viewFor(n.Address), n); seed.isValid && err != nil {
+				f.Fatalf("the seed %s is refused: %v", n.Address, err)
+			}
+			f.Add(fmt.Appendf(nil, `{"node": {"name": %q, "address": %q, "kind": %q, "version": %q}}`,
+				n.Name, n.Address, n.Kind, n.Version))
 		}
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var r api.JoinRequest
-		if json.Unmarshal(body, &r) != nil || a.validate(view, r.Node) != nil {
+		if json.Unmarshal(body, &r) != nil {
+			return
+		}
+		view := viewFor(r.Node.Address)
+		if a.validate(view, r.Node) != nil {
 			return
 		}
 		var err error
