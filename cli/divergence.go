@@ -16,6 +16,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cluster/election"
 	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
@@ -200,7 +201,6 @@ func (m *member) versionsInFoldersOf(c *urfave.Context, files []cluster.File) (a
 // path. A file can arrive before its row, so the application may have reused its name. That is no
 // conflict if the minority had a standby, or has committed nothing.
 func replacedFiles(s divergence.Summary, versions []cluster.FileVersion) (list []cluster.File) {
-	const clockSkew = 5 * time.Second
 	written := map[cluster.FilePath]time.Time{}
 	for _, f := range s.Files {
 		if !f.Removed {
@@ -209,7 +209,7 @@ func replacedFiles(s divergence.Summary, versions []cluster.FileVersion) (list [
 	}
 	for _, v := range versions {
 		at, found := written[v.Path]
-		wasCurrent := v.Written.Before(at) && v.Written.Before(cmp.Or(s.First, s.Made)) && v.Replaced.After(at.Add(-clockSkew))
+		wasCurrent := v.Written.Before(at) && v.Written.Before(cmp.Or(s.First, s.Made)) && v.Replaced.After(at.Add(-election.ClockSkew))
 		if found && wasCurrent && v.Node != s.Node && !v.Local && !v.Touched && !v.Mode.IsDir() {
 			list = append(list, v.File)
 			delete(written, v.Path)
