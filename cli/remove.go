@@ -100,11 +100,20 @@ func removeServer(c *urfave.Context, m *member, name string) error {
 // grants more access, and the removed node cannot delay its rotation by staying in gossip.
 func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
 	err := m.replaceCA(ctx, c)
+	// Even after an error: a rotation needs all members, and DNS may be wrong until this is done.
+	cleaned, cleanErr := m.reg.Store.RemoveForeignServices(ctx)
+	if len(cleaned) > 0 {
+		fmt.Fprintf(c.App.ErrWriter, "warning: Consul's catalog had foreign services or checks on %s; they are deleted now\n",
+			cluster.Plural(len(cleaned), "node"))
+	}
 	if err == nil {
 		err = m.replaceGossipKey(ctx, c)
 	}
 	if err != nil {
 		return fmt.Errorf("%s is removed, but its keys may still work: %w", removed, err)
+	}
+	if cleanErr != nil {
+		return fmt.Errorf("%s is removed, but may have left entries in Consul's catalog: %w; repeat the command", removed, cleanErr)
 	}
 	fmt.Fprintf(out(c), "The cluster has a new CA and a new gossip key. Update your copies of %s.\n", m.host.Certs.CAFile())
 	fmt.Fprintf(out(c), "You must replace the other secrets that %s had: the backup key, the credentials for S3, the tokens of jobs, "+

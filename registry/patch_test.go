@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"math"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -317,6 +318,10 @@ func pack(out []byte, value any) []byte {
 	switch v := value.(type) {
 	case string:
 		out = append(binary.BigEndian.AppendUint16(append(out, 0xda), uint16(len(v))), v...)
+	case float64:
+		out = binary.BigEndian.AppendUint64(append(out, 0xcb), math.Float64bits(v))
+	case bool:
+		out = append(out, map[bool]byte{false: 0xc2, true: 0xc3}[v])
 	case []object:
 		out = binary.BigEndian.AppendUint16(append(out, 0xdc), uint16(len(v)))
 		for _, entry := range v {

@@ -157,7 +157,13 @@ func (g *testCluster) removeWithRotation(t *testing.T, runner, by string, lost c
 	t.Helper()
 	keys := g.copyKeys(t, runner)
 	expect(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", by), 2, "another manager")
-	expect(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", runner), 0, runner+" is no longer a member", "a new CA and a new gossip key")
+	planted := fmt.Sprintf(`{"Node": %q, "SkipNodeUpdate": true, "Service": {"ID": "planted", "Service": "runners"}}`, by)
+	consul := &portClients{g: g, target: g.node(t, runner), port: "8500"}
+	if err := consul.call(presenting(keys.node), "PUT", "/v1/catalog/register?token="+keys.tokens[registry.HolderHandlerRunner], planted); err != nil {
+		t.Fatal(err)
+	}
+	expect(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", runner), 0,
+		runner+" is no longer a member", "foreign services or checks on 1 node;", "a new CA and a new gossip key")
 	g.mustDev(t, "start", lost.name)
 	h := g.host(t, lost.name)
 	due := time.Now().Add(h.Record.Options().Duration("minority_after") + 2*time.Second)

@@ -1,0 +1,116 @@
+package registry_test
+
+import (
+	"math"
+	"net"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/consul/api"
+
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/registry"
+)
+
+// The runner r registers its own services on the manager m. The agent of m may not read or replace
+// them, so they would outlast the runner's tokens.
+func TestPlantedServicesAreRemoved(t *testing.T) {
+	g := newACLServer(t, "127.10.1.241")
+	ctx, m := t.Context(), manager("m")
+	m.Address = g.Config.Address
+	must(t, g.root.Store.AddNode(ctx, m))
+	checker, _ := g.as(t, "m", registry.HolderCheckRunner)
+	handler, _ := g.as(t, "m", registry.HolderHandlerRunner)
+	operator, _ := g.as(t, "m", registry.HolderOperator)
+	ttls := map[cluster.Check]time.Duration{cluster.CheckStorage: time.Hour}
+	worksAsActive := func() bool { // the lock is bound to a check, and DNS names m
+		must(t, checker.Checks.Register(ctx, "m", ttls))
+		lease, err := handler.Lock.Acquire(ctx, cluster.Leader{Node: "m"}, time.Minute, []cluster.Check{cluster.CheckStorage})
+		if err == nil {
+			must(t, lease.Release(ctx))
+		}
+		return err == nil && handler.Agent.Announce(ctx, m, cluster.RoleActive, "", time.Hour) == nil &&
+			slices.Equal(lookupRole(t, g.Server, cluster.RoleActive), []string{m.Address})
+	}
+	// Consul checks the right to replace a service by its exact ID, but stores it in any case.
+	plant := func(t *testing.T, name, check string, ids ...string) {
+		t.Helper()
+		holder := map[string]registry.Holder{"runners": registry.HolderHandlerRunner, "understudy-r": registry.HolderCheckRunner}[name]
+		_, runner := g.as(t, "r", holder)
+		for _, id := range ids {
+			_, err := runner.Catalog().Register(&api.CatalogRegistration{Node: "m", SkipNodeUpdate: true,
+				Service: &api.AgentService{ID: id, Service: name, Address: "127.10.1.242", Tags: []string{"runner"}},
+				Check:   &api.AgentCheck{CheckID: check, ServiceID: id, Status: api.HealthCritical}}, nil)
+			must(t, err)
+		}
+	}
+	removeFrom := func(t *testing.T, want ...string) {
+		t.Helper()
+		got, err := operator.Store.RemoveForeignServices(ctx)
+		must(t, err)
+		if !slices.Equal(got, want) {
+			t.Errorf("services were removed from %q, want %q", got, want)
+		}
+	}
+	waitFor(t, "m has its checks and its name in DNS", worksAsActive)
+
+	t.Run("in place of the manager's checks", func(t *testing.T) {
+		plant(t, "understudy-r", cluster.CheckStorage.ID(), "UNDERSTUDY", "understudy")
+		if worksAsActive() {
+			t.Fatal("the attack has no effect")
+		}
+		removeFrom(t, "m")
+		waitFor(t, "m has its checks and its name in DNS again", worksAsActive)
+	})
+	t.Run("a check on the manager's role", func(t *testing.T) {
+		plant(t, "runners", "planted", "UNDERSTUDY-ROLE")
+		if worksAsActive() { // this replaces the runner's service, but not its check
+			t.Fatal("the attack has no effect")
+		}
+		removeFrom(t, "m")
+		waitFor(t, "m has its checks and its name in DNS again", worksAsActive)
+	})
+	t.Run("false addresses in DNS", func(t *testing.T) {
+		lease, err := handler.Lock.Acquire(ctx, cluster.Leader{Node: "m"}, time.Minute, []cluster.Check{cluster.CheckStorage})
+		must(t, err)
+		plant(t, "runners", "planted", "x")
+		for _, h := range []registry.Holder{registry.HolderOperator, registry.HolderHandlerRunner} { // a witness has both
+			ghost := &api.CatalogRegistration{Node: "ghost", Address: "127.10.1.242"}
+			if h == registry.HolderHandlerRunner {
+				ghost.Service = &api.AgentService{ID: "understudy-role", Service: "understudy", Tags: []string{"active"}}
+			}
+			_, witness := g.as(t, "o", h)
+			_, err = witness.Catalog().Register(ghost, nil)
+			must(t, err)
+		}
+		removeFrom(t, "ghost", "m")
+		expectOnlyRole(t, g.Server, cluster.RoleActive)
+		if got := lookupRole(t, g.Server, cluster.RoleActive); len(got) != 1 {
+			t.Errorf("DNS sends clients to %v", got)
+		}
+		removeFrom(t)
+		must(t, lease.Renew(ctx))
+	})
+	for name, service := range map[string]object{
+		"an ID that is not UTF-8":  {"ID": "\xff", "Service": "runners"},
+		"a number that JSON lacks": {"ID": "x", "Service": "runners", "Proxy": object{"Config": object{"x": math.NaN()}}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			_, agent := g.as(t, "m", registry.HolderAgent) // each of these cases deletes the node
+			_, err := agent.Catalog().Register(&api.CatalogRegistration{Node: "m", Address: m.Address, SkipNodeUpdate: true}, nil)
+			must(t, err)
+			conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(m.Address, "8300"))
+			must(t, err)
+			defer conn.Close()
+			_, err = conn.Write(pack(pack([]byte{consulRPC}, object{"ServiceMethod": "Catalog.Register"}), object{
+				"Datacenter": registry.Datacenter, "Token": g.secrets["r"][registry.HolderHandlerRunner],
+				"Node": "m", "SkipNodeUpdate": true, "Service": service}))
+			must(t, err)
+			_, err = conn.Read(make([]byte, 1))
+			must(t, err)
+			removeFrom(t, "m")
+			removeFrom(t)
+		})
+	}
+}
