@@ -26,6 +26,8 @@ type Extract struct {
 	Database, Table string           // only this table
 }
 
+func (e Extract) wantsDatabase() bool { return e.Table != "" || e.Path == "" }
+
 // Extracted lists what Extract has created.
 type Extracted struct {
 	At       time.Time `json:"at"`
@@ -43,7 +45,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 	if reg != nil {
 		if state, err := registry.RetryRead(ctx, reg.Backups.Get); err != nil {
 			reg = nil // a table can be restored without Consul
-		} else if e.Path == "" && state.Runs[backups.WAL].Succeeded.Before(cmp.Or(e.At, time.Now())) {
+		} else if e.wantsDatabase() && state.Runs[backups.WAL].Succeeded.Before(cmp.Or(e.At, time.Now())) {
 			_ = h.archiveWAL(ctx) // it warns
 		}
 	}
@@ -82,7 +84,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 		got.Files = filepath.Join(e.Dir, "files")
 		steps = append(steps, step{"restore the files", func(ctx context.Context) error { return from.extractFiles(ctx, e, &got) }})
 	}
-	if e.Table != "" || e.Path == "" {
+	if e.wantsDatabase() {
 		steps = append(steps, step{"restore the database", func(ctx context.Context) error { return from.extractDatabase(ctx, e, &got) }})
 	}
 	for _, s := range steps {
