@@ -59,6 +59,7 @@ func (h *Host) Extract(ctx context.Context, e Extract) (got Extracted, err error
 	if err := from.warnOfCopy(ctx); err != nil {
 		return got, err
 	}
+	from.warnOfFuture()
 	from.warnOfRestore()
 	from.warnOfDiscarded()
 	if err := os.Mkdir(e.Dir, 0o711); err != nil {

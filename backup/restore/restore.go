@@ -310,6 +310,7 @@ func (h *Host) Plan(ctx context.Context, at time.Time) (Plan, error) {
 	if err := from.warnOfCopy(ctx); err != nil {
 		return Plan{}, err
 	}
+	from.warnOfFuture()
 	from.warnOfRestore()
 	from.warnOfDiscarded()
 	from.warnOfHeld(ctx)

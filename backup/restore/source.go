@@ -88,6 +88,17 @@ func (p *past) warnOfCopy(ctx context.Context) error {
 	return err
 }
 
+// warnOfFuture warns of the backups of files that a restore ignores for their date. They are the
+// newest ones if this host's clock is behind.
+func (p *past) warnOfFuture() {
+	all := p.point.Files
+	if n := len(all) - len(backups.WithoutFuture(all, time.Now())); n > 0 {
+		p.Show.Note(fmt.Sprintf("warning: this restore ignores %s of files from the future, up to %s. "+
+			"If this host's clock is behind, correct it first, or you lose the newest data",
+			cluster.Plural(n, "backup"), all[len(all)-1].At.Local().Format(time.DateTime)))
+	}
+}
+
 // warnOfRestore warns of a time that may lie inside an earlier restore.
 func (p *past) warnOfRestore() {
 	restored := p.point.Restored
