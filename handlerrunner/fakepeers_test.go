@@ -45,11 +45,19 @@ func (p *fakePeers) Detach(ctx context.Context, node cluster.Node, epoch cluster
 	if delay := p.h.w.hosts[node.Name].answerTakes; delay > 0 && wait.Sleep(ctx, delay) != nil {
 		return election.Answer{}, ctx.Err()
 	}
-	a, err := handler.Detach(ctx, p.h.name, epoch, seen)
-	if ctx.Err() != nil { // as the HTTP client does
-		return election.Answer{}, ctx.Err()
+	replied := make(chan reply, 1)
+	p.h.w.asked.Go(func() {
+		a, err := handler.Detach(ctx, p.h.name, epoch, seen)
+		replied <- reply{Answer: a, err: err}
+	})
+	select {
+	case r := <-replied:
+		if ctx.Err() == nil {
+			return r.Answer, r.err
+		}
+	case <-ctx.Done(): // as the HTTP client does, even if the handler waits for a lock
 	}
-	return a, err
+	return election.Answer{}, ctx.Err()
 }
 
 func (p *fakePeers) OfferWAL(ctx context.Context, node cluster.Node, epoch cluster.Epoch) (cluster.WALOffer, error) {

@@ -129,7 +129,8 @@ func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (c
 		v.Log.Warn("could not write the segment of a skipped timeline; a WAL catch-up may fail", "error", err)
 	}
 	token := cluster.CatchUpToken(epoch)
-	if err := v.Postgres.EnsureSlots(ctx, token, []string{to}); err != nil {
+	// A node answers no election while it catches up, so another may ask too. Both need their slots.
+	if err := v.Postgres.EnsureSlots(ctx, token, v.otherManagers(view)); err != nil {
 		return cluster.WALOffer{}, fmt.Errorf("offer WAL to %s: %w", to, err)
 	}
 	return cluster.WALOffer{FencingToken: token, Origins: state.Origins.upTo(db.Position.Timeline)}, nil
