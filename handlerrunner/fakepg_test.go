@@ -99,6 +99,8 @@ type fakePG struct {
 	inconsistent            bool          // was rebuilt, and has no position until it streams
 	resend                  time.Duration // how long each new connection repeats the start of a segment
 	resentAt                time.Time
+	connect                 time.Duration // from Follow until it streams
+	connectsAt              time.Time
 	overflowedAt            int          // after a start, it accepts no sessions until it has more records than this
 	inBatch                 bool         // the next start sets overflowedAt
 	skip                    wal.Timeline // the next promotion skips this many timelines
@@ -385,6 +387,7 @@ func (p *fakePG) Follow(_ context.Context, upstream cluster.Upstream) error {
 		p.h.w.violation("%s, at %s, is pointed at %s, at %s, which would count what it has as confirmed", p.h.name, p.position(), u.name, u.pg.position())
 	}
 	p.upstream, p.through, p.resentAt = upstream.Name, upstream.FencingToken, time.Now().Add(p.resend)
+	p.connectsAt = time.Now().Add(p.connect)
 	_ = p.change(cluster.Quorum{Members: []string{nobody}, K: 1}, false) // it fails only on a primary
 	p.h.w.note(p.h.name, "follows %s", upstream.Name)
 	if !p.running {

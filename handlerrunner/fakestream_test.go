@@ -18,7 +18,7 @@ func (p *fakePG) source() *fakePG {
 		return nil
 	}
 	s := u.pg
-	if u.dead || !p.h.reaches(u) || u.frozen() || !s.running || s.firewalled || !s.sendsTo(p) ||
+	if time.Now().Before(p.connectsAt) || u.dead || !p.h.reaches(u) || u.frozen() || !s.running || s.firewalled || !s.sendsTo(p) ||
 		!s.history.Contains(s.timeline, p.position()) || p.lsn() > s.lsn() {
 		return nil
 	}

@@ -26,6 +26,9 @@ const (
 	// minoritySilence is how long it serves while PostgreSQL's state is unknown. No session check
 	// ends that wait, as one does on the active node.
 	minoritySilence = 5 * time.Second
+	// minorityConnect is how long its standby may take to stream. It first fetches a history file for
+	// each skipped timeline, and starts over if it is detached.
+	minorityConnect = 30 * time.Second
 )
 
 // minority runs a partition that is cut off from Consul's majority. Its nodes elect one of them
@@ -41,11 +44,12 @@ type minority struct {
 	promoter    *promoter
 	task        *task
 
-	mu        sync.Mutex
-	elected   cluster.Tri // this node is to serve the minority
-	candidate bool        // it has won a first round of answers, and is collecting the second
-	cutOffAt  time.Time   // when this node was last known to be cut off
-	lastError string      // of the last election
+	mu         sync.Mutex
+	elected    cluster.Tri // this node is to serve the minority
+	candidate  bool        // it has won a first round of answers, and is collecting the second
+	cutOffAt   time.Time   // when this node was last known to be cut off
+	lastError  string      // of the last election
+	followedAt time.Time   // when this node last began to follow a minority's primary
 }
 
 // observe takes consul-watcher's verdict, and reports whether this node is elected to serve.
@@ -121,15 +125,21 @@ func (m *minority) answer(ctx context.Context) (election.Answer, error) {
 	return m.describe(ctx, a)
 }
 
-// streamsFromPrimary reports whether this node streams from the minority's primary, and where it
-// is.
+// streamsFromPrimary reports whether this node streams from the minority's primary or is about to,
+// and where it is.
 func (m *minority) streamsFromPrimary(ctx context.Context) (wal.Position, bool) {
 	view, own := m.view.get(), m.state.get().Minority
 	if own == nil || !slices.Contains(m.Verdict().Reached, own.Active) {
 		return wal.Position{}, false
 	}
 	db, err := m.Postgres.Observe(ctx)
-	return db.Position, err == nil && db.Streaming && db.Upstream == view.Nodes[own.Active].Address
+	return db.Position, err == nil && m.streamsOrConnects(db) && db.Upstream == view.Nodes[own.Active].Address
+}
+
+func (m *minority) streamsOrConnects(db cluster.Database) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return db.Streaming || db.Upstream != "" && time.Since(m.followedAt) < minorityConnect
 }
 
 // describe completes an answer.
@@ -262,7 +272,7 @@ func (m *minority) collect(ctx context.Context, view cluster.View) (answers []el
 // rewound during a partition.
 func (m *minority) follow(ctx context.Context, view cluster.View, primary, own election.Answer) error {
 	own.Origins = m.state.get().Origins.upTo(own.Position.Timeline)
-	if m.db.cached().Streaming {
+	if m.streamsOrConnects(m.db.cached()) {
 		return m.state.exclusively(func() error { return m.state.copyServed(primary.Partition) })
 	}
 	if !canFollow(primary, own) {
@@ -279,6 +289,9 @@ func (m *minority) follow(ctx context.Context, view cluster.View, primary, own e
 	if err := m.Postgres.Follow(ctx, cluster.Upstream{Node: view.Nodes[primary.Node], FencingToken: primary.Partition.FencingToken()}); err != nil {
 		return err
 	}
+	m.mu.Lock()
+	m.followedAt = time.Now()
+	m.mu.Unlock()
 	m.Log.Info("following in the minority", "upstream", primary.Node)
 	return m.Postgres.AllowClients(ctx, true)
 }

@@ -338,6 +338,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"answer-takes":       setDuration(func(h *host) *time.Duration { return &h.answerTakes }),
 	"files-take":         setDuration(func(h *host) *time.Duration { return &h.filesTake }),
 	"resend-takes":       setDuration(func(h *host) *time.Duration { return &h.pg.resend }),
+	"connect-takes":      setDuration(func(h *host) *time.Duration { return &h.pg.connect }),
 	"start-takes":        setDuration(func(h *host) *time.Duration { return &h.pg.startTakes }),
 	"slow-logical-slots": setDuration(func(h *host) *time.Duration { return &h.pg.slowSlots }),
 	"slow-release":       setDuration(func(h *host) *time.Duration { return &h.pg.slowRelease }),
