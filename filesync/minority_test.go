@@ -96,6 +96,44 @@ func TestAMinorityThatLosesNoRowsKeepsItsEdits(t *testing.T) {
 	}
 }
 
+// The majority still has the directory's files, so it would move the newcomer to a conflict copy.
+func TestWhatAMinorityPutsInPlaceOfADirectoryWaitsForTheHeal(t *testing.T) {
+	for name, wins := range map[string]bool{"it wins": true, "it loses rows": false} {
+		t.Run(name, func(t *testing.T) {
+			st, a, b := pair(t)
+			a.write("upload/part", "part")
+			a.sendTo(b)
+			a.stop()
+			b.stop()
+			var term atomic.Value
+			term.Store(servingMinority)
+			b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+			b.opts.LateWrites = time.Minute
+			b.run()
+			b.sendTo()
+			must(t, os.RemoveAll(b.path("upload")))
+			b.write("upload", "whole")
+			b.write("z", "later")
+			b.sendTo()
+			term.Store(awaitingHeal)
+			a.run()
+			has(t, "z", "later", a)
+			a.sendTo(b)
+
+			if wins {
+				term.Store(cluster.Term{ID: "2", FirstID: "m", Epoch: 2, Promoting: true, Undecided: true, Withheld: "m"})
+				st.activate("b", 2)
+				allHave(t, map[string]string{"upload": "whole", "z": "later"}, a, b)
+				return
+			}
+			term.Store(lostRows)
+			must(t, b.engine.Wait(t.Context(), cluster.FilesWait{Count: 1, Strict: true}))
+			kept := map[string]string{"upload": "(directory)", "upload/part": "part", "z": "later"}
+			allHave(t, withConflictCopies(t, kept, a, "whole"), a, b)
+		})
+	}
+}
+
 func TestWithheldFilesFailAWaitButDelayNoShutdown(t *testing.T) {
 	_, a, b, _ := afterAMinority(t)
 	must(t, b.engine.Drain(t.Context()))

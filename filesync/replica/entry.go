@@ -86,7 +86,7 @@ type Entry struct {
 	// the active node then. A minority can continue an earlier term; see cluster.Term.FirstID.
 	AfterTerm string
 	// CreatedIn names the minority of this node that has created the file, and ReplacedIn the one
-	// that has replaced the data of an older file.
+	// that has replaced a directory, or the data of an older file.
 	CreatedIn, ReplacedIn string
 
 	decidedAt uint64 // order.received when this node decided to take the entry

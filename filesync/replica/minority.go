@@ -18,7 +18,8 @@ func (m *minorities) withholds(e *Entry) bool {
 }
 
 // mark notes in the entry of a local change what the current minority has done to that name.
-// Directories are never withheld, because their files could not arrive without them.
+// Directories are never withheld, because their files could not arrive without them. A file in
+// place of a directory is, or it would become a conflict copy even if the minority wins.
 func (m *minorities) mark(old, e *Entry) {
 	switch {
 	case e.Kind == Dir:
@@ -27,7 +28,7 @@ func (m *minorities) mark(old, e *Entry) {
 	case m.current == "":
 	case old.State == Absent, old.State == Deleted, old.CreatedIn == m.current:
 		e.CreatedIn = m.current
-	case old.Kind != Dir && (old.State == Removing || !old.SameData(e.Content)):
+	case old.State == Removing || !old.SameData(e.Content):
 		e.ReplacedIn = m.current
 	}
 }
