@@ -66,10 +66,14 @@ func Up(ctx context.Context, opts UpOptions) (*Cluster, error) {
 	if err := c.admit(ctx, 0, steps, &saving); err != nil {
 		return nil, err
 	}
-	// The others join at the same time, as several operators would.
+	// The others join at the same time, as several operators would. From the fourth manager on, each
+	// waits for the earlier ones: a cluster in strict refuses it while too few standbys stream.
 	var joins sync.WaitGroup
 	failed := make([]error, len(c.Nodes))
 	for i := 1; i < len(c.Nodes); i++ {
+		if i >= 3 && c.Nodes[i].Kind.HasDatabase() {
+			joins.Wait()
+		}
 		joins.Go(func() { failed[i] = c.admit(ctx, i, steps, &saving) })
 	}
 	joins.Wait()

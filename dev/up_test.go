@@ -70,6 +70,28 @@ func TestUpRunsTheOperatorsCommands(t *testing.T) {
 	}
 }
 
+// A cluster in strict refuses a fourth manager until two standbys stream.
+func TestTheFourthManagerJoinsAfterTheOthers(t *testing.T) {
+	dir := filepath.Join(tempDir(t), "c")
+	t.Cleanup(func() {
+		if err := Down(context.Background(), dir, false); err != nil {
+			t.Errorf("down: %v", err)
+		}
+		_ = os.Remove(filepath.Join(dir, "commands"))
+	})
+	if _, err := Up(t.Context(), UpOptions{Dir: dir, Nodes: 4, FirstAddress: "127.61.3.11", Bin: binDir(t)}); err != nil {
+		t.Fatal(err)
+	}
+	commands, err := os.ReadFile(filepath.Join(dir, "commands"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	before, _, found := strings.Cut(string(commands), "--node node4")
+	if !found || strings.Count(before, "cluster join") != 2 {
+		t.Errorf("commands:\n%s", commands)
+	}
+}
+
 // A runner joins with --kind runner, and gets no PostgreSQL.
 func TestUpWithRunners(t *testing.T) {
 	dir := filepath.Join(tempDir(t), "c")
