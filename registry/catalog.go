@@ -18,22 +18,16 @@ import (
 // may neither read nor replace such an entry. So the entry outlasts the token. It can falsify DNS,
 // and freeze the results of a manager's checks.
 func (c *Store) RemoveForeignServices(ctx context.Context) (nodes []string, err error) {
-	// An ID that is not UTF-8 does not survive JSON. Such an entry goes only with its whole node,
-	// which the agent then registers again.
-	for _, wholeNode := range []bool{false, true} {
-		foreign, err := RetryRead(ctx, c.foreignEntries)
-		if err != nil {
+	foreign, err := RetryRead(ctx, c.foreignEntries)
+	if err != nil {
+		return nil, err
+	}
+	// JSON changes an ID that is not UTF-8, but Consul's index changes it in the same way.
+	for _, entry := range foreign {
+		if err := Retry(ctx, func() error { return c.deregister(ctx, entry) }); err != nil {
 			return nil, err
 		}
-		for _, entry := range foreign {
-			if wholeNode {
-				entry = api.CatalogDeregistration{Node: entry.Node}
-			}
-			if err := Retry(ctx, func() error { return c.deregister(ctx, entry) }); err != nil {
-				return nil, err
-			}
-			nodes = append(nodes, entry.Node)
-		}
+		nodes = append(nodes, entry.Node)
 	}
 	slices.Sort(nodes)
 	return slices.Compact(nodes), nil

@@ -45,6 +45,18 @@ func TestPlantedServicesAreRemoved(t *testing.T) {
 			must(t, err)
 		}
 	}
+	register := func(t *testing.T, request object) { // by RPC, which carries what JSON cannot
+		t.Helper()
+		conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(m.Address, "8300"))
+		must(t, err)
+		defer conn.Close()
+		request["Datacenter"], request["Token"] = registry.Datacenter, g.secrets["r"][registry.HolderHandlerRunner]
+		request["Node"], request["SkipNodeUpdate"] = "m", true
+		_, err = conn.Write(pack(pack([]byte{consulRPC}, object{"ServiceMethod": "Catalog.Register"}), request))
+		must(t, err)
+		_, err = conn.Read(make([]byte, 1))
+		must(t, err)
+	}
 	removeFrom := func(t *testing.T, want ...string) {
 		t.Helper()
 		got, err := operator.Store.RemoveForeignServices(ctx)
@@ -91,24 +103,40 @@ func TestPlantedServicesAreRemoved(t *testing.T) {
 		}
 		removeFrom(t)
 		must(t, lease.Renew(ctx))
+		must(t, lease.Release(ctx))
+	})
+	t.Run("a service that comes back costs no lease", func(t *testing.T) {
+		lease, err := handler.Lock.Acquire(ctx, cluster.Leader{Node: "m"}, time.Minute, []cluster.Check{cluster.CheckStorage})
+		must(t, err)
+		plant(t, "runners", "planted", "x")
+		_, runner := g.as(t, "r", registry.HolderHandlerRunner)
+		done := make(chan error, 1)
+		go func() { _, err := operator.Store.RemoveForeignServices(ctx); done <- err }()
+		for len(done) == 0 {
+			_, _ = runner.Catalog().Register(&api.CatalogRegistration{Node: "m", SkipNodeUpdate: true,
+				Service: &api.AgentService{ID: "x", Service: "runners"}}, nil) // it fails if the node is gone
+		}
+		must(t, <-done)
+		must(t, lease.Renew(ctx))
+		_, err = operator.Store.RemoveForeignServices(ctx)
+		must(t, err)
+	})
+	t.Run("a check whose ID is not UTF-8", func(t *testing.T) {
+		register(t, object{"Service": object{"ID": "UNDERSTUDY-ROLE", "Service": "runners"},
+			"Check": object{"CheckID": "A\xff\xfe", "ServiceID": "UNDERSTUDY-ROLE"}})
+		must(t, handler.Agent.Announce(ctx, m, cluster.RoleActive, "", time.Hour)) // the check outlasts its service
+		removeFrom(t, "m")
+		removeFrom(t)
 	})
 	for name, service := range map[string]object{
 		"an ID that is not UTF-8":  {"ID": "\xff", "Service": "runners"},
 		"a number that JSON lacks": {"ID": "x", "Service": "runners", "Proxy": object{"Config": object{"x": math.NaN()}}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, agent := g.as(t, "m", registry.HolderAgent) // each of these cases deletes the node
+			_, agent := g.as(t, "m", registry.HolderAgent) // the other case may have deleted the node
 			_, err := agent.Catalog().Register(&api.CatalogRegistration{Node: "m", Address: m.Address, SkipNodeUpdate: true}, nil)
 			must(t, err)
-			conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", net.JoinHostPort(m.Address, "8300"))
-			must(t, err)
-			defer conn.Close()
-			_, err = conn.Write(pack(pack([]byte{consulRPC}, object{"ServiceMethod": "Catalog.Register"}), object{
-				"Datacenter": registry.Datacenter, "Token": g.secrets["r"][registry.HolderHandlerRunner],
-				"Node": "m", "SkipNodeUpdate": true, "Service": service}))
-			must(t, err)
-			_, err = conn.Read(make([]byte, 1))
-			must(t, err)
+			register(t, object{"Service": service})
 			removeFrom(t, "m")
 			removeFrom(t)
 		})
