@@ -116,6 +116,7 @@ func TestUpWithRunners(t *testing.T) {
 	if string(commands) != want {
 		t.Errorf("commands:\n%s\nwant:\n%s", commands, want)
 	}
+	ask(t, c.Nodes[0], "show port") // the real 'cluster start' would have waited for PostgreSQL
 	manager, runner := describe(t, c, "node1"), describe(t, c, "runner1")
 	if manager.Kind != cluster.Manager || manager.Postgres.DSN == "" || manager.Pids["postgres"] == 0 {
 		t.Errorf("node1: %+v", manager)
