@@ -17,6 +17,18 @@ var (
 	lostRows        = cluster.Term{ID: "m", FirstID: "m", Epoch: 1, Lost: "m"}
 )
 
+// restartInAMinority lets a node serve a minority, and returns the term that it follows.
+func restartInAMinority(n *testNode) *atomic.Value {
+	n.stop()
+	term := new(atomic.Value)
+	term.Store(servingMinority)
+	n.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
+	n.opts.LateWrites = time.Minute
+	n.run()
+	n.sendTo()
+	return term
+}
+
 // afterAMinority returns two connected nodes whose heal is not decided. b has got three files from
 // a, has then served a minority, and has written those names and a new one.
 func afterAMinority(t *testing.T) (st *store, a, b *testNode, term *atomic.Value) {
@@ -26,13 +38,7 @@ func afterAMinority(t *testing.T) (st *store, a, b *testNode, term *atomic.Value
 	}
 	a.sendTo(b)
 	a.stop()
-	b.stop()
-	term = new(atomic.Value)
-	term.Store(servingMinority)
-	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
-	b.opts.LateWrites = time.Minute
-	b.run()
-	b.sendTo()
+	term = restartInAMinority(b)
 
 	b.write("new", "half")
 	b.write("overwritten", "minority 1")
@@ -67,13 +73,7 @@ func TestALateWriteOfAMinorityThatHasLostRowsReplacesNoFile(t *testing.T) {
 	_, a, b := pair(t)
 	a.write("34", "majority")
 	a.sendTo(b)
-	b.stop()
-	var term atomic.Value
-	term.Store(servingMinority)
-	b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
-	b.opts.LateWrites = time.Minute
-	b.run()
-	b.sendTo()
+	term := restartInAMinority(b)
 	time.Sleep(200 * time.Millisecond) // for followTerms to see that b serves
 	term.Store(lostRows)
 	b.write("34", "late upload")
@@ -104,13 +104,7 @@ func TestWhatAMinorityPutsInPlaceOfADirectoryWaitsForTheHeal(t *testing.T) {
 			a.write("upload/part", "part")
 			a.sendTo(b)
 			a.stop()
-			b.stop()
-			var term atomic.Value
-			term.Store(servingMinority)
-			b.opts.Term = func() cluster.Term { return term.Load().(cluster.Term) }
-			b.opts.LateWrites = time.Minute
-			b.run()
-			b.sendTo()
+			term := restartInAMinority(b)
 			must(t, os.RemoveAll(b.path("upload")))
 			b.write("upload", "whole")
 			b.write("z", "later")
