@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/backup"
-	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/node/config"
@@ -24,9 +23,9 @@ func TestRestoreWithDamagedFile(t *testing.T) {
 	ctx, h := t.Context(), newHost(t)
 	folder, large := h.Layout.Root+"/data", make([]byte, 9<<20) // more than one blob
 	h.Config.Files = []config.Folder{{Path: folder}}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	repo := newFileRepository(t)
 	rand.Read(large)
-	must(t, errors.Join(os.Mkdir(folder, 0o755), os.WriteFile(folder+"/a: b", large, 0o644), os.WriteFile(folder+"/a", []byte("saved"), 0o644), repo.Init(ctx)))
+	must(t, errors.Join(os.Mkdir(folder, 0o755), os.WriteFile(folder+"/a: b", large, 0o644), os.WriteFile(folder+"/a", []byte("saved"), 0o644)))
 	must(t, os.Symlink("a", folder+"/link"))
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, h.Layout.Root, []string{"data"}, func(string) {}))
 	packs, _ := filepath.Glob(repo.Location + "/data/*/*")

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/backup"
-	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/node/config"
@@ -192,8 +191,7 @@ func TestExtractDoesNotFillTheDisk(t *testing.T) {
 	ctx, h, dir := t.Context(), newHost(t), t.TempDir()
 	mountDisk(t, dir)
 	must(t, os.WriteFile(h.Layout.Root+"/large", make([]byte, 6*megabyte), 0o644))
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, repo.Init(ctx))
+	repo := newFileRepository(t)
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "b", At: time.Now().Add(time.Second)}, h.Layout.Root, []string{"large"}, func(string) {}))
 	all, err := repo.List(ctx)
 	must(t, err)

@@ -12,7 +12,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/backup"
-	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -84,9 +83,8 @@ func restoreReusedInodes(t *testing.T, change func(name string, old time.Time) e
 // files, and has not opened any name that sorts after 5.
 func backUpWithPause(t *testing.T, h *Host, read []string, meanwhile func()) (*past, backups.Listing) {
 	t.Helper()
-	ctx, repo := t.Context(), &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	ctx, repo := t.Context(), newFileRepository(t)
 	writeFiles(t, h, "gate", "data/5")
-	must(t, repo.Init(ctx))
 
 	// A lease stops restic at that file.
 	gate, err := os.Open(h.Layout.Root + "/data/5")

@@ -4,6 +4,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
@@ -23,6 +24,14 @@ type notes struct{ text string }
 func (*notes) Step(string, bool, error) {}
 func (*notes) Tick(string)              {}
 func (n *notes) Note(line string)       { n.text += line + "\n" }
+
+// newFileRepository returns an empty repository for backups of files.
+func newFileRepository(t *testing.T) *restic.Repository {
+	t.Helper()
+	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, repo.Init(t.Context()))
+	return repo
+}
 
 // newHost returns the host b, which has no database and no cluster.
 func newHost(t *testing.T) *Host {

@@ -11,7 +11,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/backup"
-	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/node/config"
@@ -34,9 +33,9 @@ func TestALongPathCannotBlockARestore(t *testing.T) {
 	ctx, h := t.Context(), newHost(t)
 	folder := h.Layout.Root + "/data"
 	h.Config.Files = []config.Folder{{Path: folder}}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	repo := newFileRepository(t)
 	writeLongestPath(t, folder+"/saved")
-	must(t, errors.Join(os.WriteFile(folder+"/a", []byte("saved"), 0o644), repo.Init(ctx)))
+	must(t, os.WriteFile(folder+"/a", []byte("saved"), 0o644))
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, h.Layout.Root, []string{"data"}, func(string) {}))
 	all, err := repo.List(ctx)
 	must(t, errors.Join(err, os.RemoveAll(folder+"/saved"), os.Remove(folder+"/a")))

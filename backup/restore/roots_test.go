@@ -22,8 +22,7 @@ func TestRestoreKeepsWhatAWiderRootHasAdded(t *testing.T) {
 	t.Parallel()
 	ctx, h := t.Context(), newHost(t)
 	writeFiles(t, h, "old", "srv/app/uploads/a", "srv/app/plugins/b", "srv/app/key", "etc/web/sites/app", "etc/web/main.conf")
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, repo.Init(ctx))
+	repo := newFileRepository(t)
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, h.Layout.Root,
 		[]string{"srv/app/uploads", "etc/web/sites/app"}, func(string) {}))
 	all, err := repo.List(ctx)
@@ -46,12 +45,12 @@ func TestRestoreKeepsWhatAWiderRootHasAdded(t *testing.T) {
 func TestRestoreRemovesNothingThatOnlyTheBackupAfterCovers(t *testing.T) {
 	t.Parallel()
 	ctx, h := t.Context(), newHost(t)
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	repo := newFileRepository(t)
 	save := func(at time.Time, roots ...string) {
 		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at}, h.Layout.Root, roots, func(string) {}))
 	}
 	writeFiles(t, h, "old", "srv/app/data/uploads/a", "etc/web/sites/app", "etc/web/mods/a", "etc/web/mods/edited", "etc/new/a", "etc/new/edited")
-	must(t, errors.Join(os.Chmod(h.Layout.Root+"/srv/app/data", 0o700), repo.Init(ctx)))
+	must(t, os.Chmod(h.Layout.Root+"/srv/app/data", 0o700))
 	at := time.Now()
 	save(at.Add(-time.Minute), "srv/app/data/uploads", "etc/web/sites")
 	writeFiles(t, h, "later", "etc/web/mods/edited", "etc/new/edited", "etc/web/sites/new")
@@ -73,12 +72,11 @@ func TestRestoreRemovesNothingThatOnlyTheBackupAfterCovers(t *testing.T) {
 func TestRestoreKeepsTheLastFilesOfAFolderThatTheBackupAfterLacks(t *testing.T) {
 	t.Parallel()
 	ctx, h := t.Context(), newHost(t)
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	repo := newFileRepository(t)
 	save := func(at time.Time, roots ...string) {
 		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at}, h.Layout.Root, roots, func(string) {}))
 	}
 	writeFiles(t, h, "old", "data/a", "other/a")
-	must(t, repo.Init(ctx))
 	save(time.Now().Add(-time.Minute), "data", "other")
 	writeFiles(t, h, "old", "data/uploaded")
 	at := time.Now()

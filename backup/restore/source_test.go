@@ -28,12 +28,11 @@ func TestRestoreListsTheFilesInDoubt(t *testing.T) {
 	ctx, h, dir := t.Context(), newHost(t), t.TempDir()
 	folder := filepath.Join(h.Layout.Root, "data")
 	h.Config.Files = []config.Folder{{Path: folder}}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	repo := newFileRepository(t)
 	save := func(at time.Time) {
 		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at}, h.Layout.Root, []string{"data"}, func(string) {}))
 	}
 	must(t, os.Mkdir(folder, 0o755))
-	must(t, repo.Init(ctx))
 	save(time.Now().Add(-time.Minute))
 	must(t, os.WriteFile(folder+"/certain", nil, 0o644))
 	at := time.Now()
@@ -94,8 +93,8 @@ func TestRestoreGivesTheFolderItsOwnerAndMode(t *testing.T) {
 	ctx, h := t.Context(), newHost(t)
 	folder := filepath.Join(h.Layout.Root, "data")
 	h.Config.Files = []config.Folder{{Path: folder}}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, errors.Join(os.Mkdir(folder, 0o750), os.Chown(folder, 54321, 54322), repo.Init(ctx)))
+	repo := newFileRepository(t)
+	must(t, errors.Join(os.Mkdir(folder, 0o750), os.Chown(folder, 54321, 54322)))
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: time.Now()}, h.Layout.Root, []string{"data"}, func(string) {}))
 	all, err := repo.List(ctx)
 	must(t, errors.Join(err, os.Remove(folder), os.Mkdir(folder, 0o755)))
@@ -118,8 +117,8 @@ func TestRestoreKeepsAFileThatWasMergedLate(t *testing.T) {
 	ctx, h := t.Context(), newHost(t)
 	folder, at := filepath.Join(h.Layout.Root, "data"), time.Now().Add(-time.Hour)
 	h.Config.Files = []config.Folder{{Path: folder}}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, errors.Join(os.Mkdir(folder, 0o755), repo.Init(ctx)))
+	repo := newFileRepository(t)
+	must(t, os.Mkdir(folder, 0o755))
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "b", At: at, Unmerged: true}, h.Layout.Root, []string{"data"}, func(string) {}))
 	all, err := repo.List(ctx)
 	late, later := folder+"/new/merged late", folder+"/new/written later"
@@ -197,8 +196,7 @@ func TestRestoreTakesTheConfigurationOfItsTime(t *testing.T) {
 		_, err := store.Step(ctx, configsync.Round{Active: true, Epoch: 1})
 		must(t, err)
 	}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, repo.Init(ctx))
+	repo := newFileRepository(t)
 	edit("old")
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "b", At: time.Now()}, h.Layout.Root, []string{"etc/app"}, func(string) {}))
 	edit("right")
@@ -249,13 +247,12 @@ func TestFileThatVanishedDuringTheBackup(t *testing.T) {
 	ctx, h, dir := t.Context(), newHost(t), t.TempDir()
 	folder := filepath.Join(h.Layout.Root, "data")
 	h.Config.Files = []config.Folder{{Path: folder}}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	repo := newFileRepository(t)
 	save := func(at time.Time) {
 		must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at}, h.Layout.Root, []string{"data"}, func(string) {}))
 	}
 	at := time.Now().Add(-time.Minute).Truncate(time.Second)
 	must(t, os.MkdirAll(folder+"/quiet", 0o755))
-	must(t, repo.Init(ctx))
 	for _, name := range []string{"/moved", "/quiet/deleted"} {
 		must(t, os.WriteFile(folder+name, nil, 0o644))
 		must(t, os.Chtimes(folder+name, at.Add(-time.Hour), at.Add(-time.Hour)))
@@ -324,8 +321,7 @@ func TestRestoreKeepsFilesThatWereIgnoredThen(t *testing.T) {
 		}
 	}
 	write("saved.log", "was-a-file")
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, repo.Init(ctx))
+	repo := newFileRepository(t)
 	b := backups.FileBackup{Cluster: "c", Node: "a", At: time.Now().Add(time.Second), Ignored: backup.IgnoredBy(h.Host)}
 	must(t, repo.Backup(ctx, b, h.Layout.Root, []string{"data"}, func(string) {}))
 	all, err := repo.List(ctx)
@@ -358,8 +354,7 @@ func TestRestoreWithoutClusterKeepsFilesFromBeforeItsTime(t *testing.T) {
 		}
 	}
 	write(at.Add(-time.Hour), "saved", "data/secret", "data/was-a-file", "app/conf")
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, repo.Init(ctx))
+	repo := newFileRepository(t)
 	must(t, repo.Backup(ctx, backups.FileBackup{Cluster: "c", Node: "a", At: at.Add(-time.Minute)}, h.Layout.Root, []string{"data", "app"}, func(string) {}))
 	all, err := repo.List(ctx)
 	must(t, errors.Join(err, os.Remove(h.Layout.Root+"/data/was-a-file")))

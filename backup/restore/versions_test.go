@@ -16,7 +16,6 @@ import (
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/backup"
-	"github.com/understudy-ha/understudy/backup/restic"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/tree"
@@ -57,8 +56,8 @@ func newBusyFile(t *testing.T, address string) (*job, *versions.Store) {
 
 	folder, began := filepath.Join(h.Layout.Root, "data"), time.Now().Add(-time.Hour).Truncate(time.Second)
 	h.Config.Files = []config.Folder{{Path: folder}}
-	repo := &restic.Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, errors.Join(os.Mkdir(folder, 0o755), repo.Init(ctx)))
+	repo := newFileRepository(t)
+	must(t, os.Mkdir(folder, 0o755))
 	root, err := tree.Open(folder)
 	must(t, err)
 	defer root.Close()
