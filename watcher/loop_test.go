@@ -162,6 +162,16 @@ func trio() cluster.View {
 	return v
 }
 
+// trioWithWitness is trio with that node as a witness. With the name "", it has none.
+func trioWithWitness(name string) cluster.View {
+	v := trio()
+	if node, ok := v.Nodes[name]; ok {
+		node.Kind = cluster.Witness
+		v.Nodes[name] = node
+	}
+	return v
+}
+
 type fixture struct {
 	Options
 	network *network

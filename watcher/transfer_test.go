@@ -99,10 +99,8 @@ func TestRaftLeaderAvoidsABrokenLink(t *testing.T) {
 // Consul's leader again. node1 must take over before node2 gives up, after 15 s.
 func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trio()
-		n, witness := b.network, v.Nodes["node3"]
-		witness.Kind = cluster.Witness
-		v.Nodes["node3"] = witness
+		b, v := healthyTrio(t), trioWithWitness("node3")
+		n := b.network
 		defer b.run()()
 		b.views <- v
 		moveTo := func(want string, node3Reaches ...string) time.Duration {
@@ -126,10 +124,9 @@ func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
 // be the only node that can win an election.
 func TestRaftLeaderYieldsToAWitnessWithMoreLinks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trio()
-		n, witness := b.network, v.Nodes["node3"]
-		witness.Kind = cluster.Witness
-		v.Nodes["node3"], v.Leader = witness, cluster.Leader{}
+		b, v := healthyTrio(t), trioWithWitness("node3")
+		n := b.network
+		v.Leader = cluster.Leader{}
 		n.leader, n.reaches = "node1", map[string][]string{"node3": {"node1", "node2", "node3"}}
 		defer b.run()()
 		b.views <- v
@@ -152,10 +149,9 @@ func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
 	for name, lossy := range map[string][]string{"the witness": {"node3"}, "this node": {"node2", "node3"}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b, v := healthyTrio(t), trio()
-				n, witness := b.network, v.Nodes["node3"]
-				witness.Kind = cluster.Witness
-				v.Nodes["node3"], n.leader = witness, "node2"
+				b, v := healthyTrio(t), trioWithWitness("node3")
+				n := b.network
+				n.leader = "node2"
 				defer b.run()()
 				b.views <- v
 				n.lapse(lossyLapses, lossy...)
@@ -174,10 +170,8 @@ func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
 // If node1 blamed the witness, it would keep Consul's leader on the bad link for an hour.
 func TestLossyNodeDoesNotBlameTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trio()
-		n, witness := b.network, v.Nodes["node3"]
-		witness.Kind = cluster.Witness
-		v.Nodes["node3"] = witness
+		b, v := healthyTrio(t), trioWithWitness("node3")
+		n := b.network
 		defer b.run()()
 		b.views <- v
 		n.lapse(1, "node2", "node3")

@@ -48,11 +48,7 @@ func TestVerdictNamesAnUnusableLeader(t *testing.T) {
 // silentLeader runs node1 until it has found node3 unusable. node2 says that it cannot use the
 // voter node2Says. The node witness, if any, is a witness.
 func silentLeader(t *testing.T, witness, node2Says string) (n *network, stop func()) {
-	b, v := healthyTrio(t), trio()
-	if node, ok := v.Nodes[witness]; ok {
-		node.Kind = cluster.Witness
-		v.Nodes[witness] = node
-	}
+	b, v := healthyTrio(t), trioWithWitness(witness)
 	b.network.silent, b.network.cannotUse = "node3", map[string]string{"node2": node2Says}
 	stop = b.run()
 	b.views <- v
