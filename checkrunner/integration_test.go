@@ -12,6 +12,7 @@ import (
 
 	"github.com/understudy-ha/understudy/checkrunner"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 	"github.com/understudy-ha/understudy/registry"
@@ -218,15 +219,7 @@ func receive(ctx context.Context, t *testing.T, what string, ch chan time.Time) 
 // waitUntil waits for a condition.
 func waitUntil(ctx context.Context, t *testing.T, what string, holds func() error) {
 	t.Helper()
-	for {
-		err := holds()
-		if err == nil {
-			return
-		}
-		select {
-		case <-ctx.Done():
-			t.Fatalf("timed out waiting until %s: %v", what, err)
-		case <-time.After(5 * time.Millisecond):
-		}
+	if err := wait.Retry(ctx, 5*time.Millisecond, holds); err != nil {
+		t.Fatalf("timed out waiting until %s: %v", what, err)
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node/statefile"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/registry/registrytest"
@@ -121,16 +122,8 @@ func verdictIs(file string, want cluster.Verdict) func() error {
 // waitUntil waits for a condition.
 func waitUntil(ctx context.Context, t *testing.T, what string, holds func() error) {
 	t.Helper()
-	for {
-		err := holds()
-		if err == nil {
-			return
-		}
-		select {
-		case <-ctx.Done():
-			t.Fatalf("timed out waiting until %s: %v", what, err)
-		case <-time.After(20 * time.Millisecond):
-		}
+	if err := wait.Retry(ctx, 20*time.Millisecond, holds); err != nil {
+		t.Fatalf("timed out waiting until %s: %v", what, err)
 	}
 }
 
