@@ -74,7 +74,9 @@ func TestALateWriteOfAMinorityThatHasLostRowsReplacesNoFile(t *testing.T) {
 	a.write("34", "majority")
 	a.sendTo(b)
 	term := restartInAMinority(b)
-	time.Sleep(200 * time.Millisecond) // for followTerms to see that b serves
+	s, _ := b.engine.folders[0].state()
+	s.terms.setDeadline(time.Now().Add(-time.Hour)) // followTerms clears it while the node serves
+	eventually(t, "followTerms sees that b serves", func() bool { return !s.terms.isOverdue(time.Now()) })
 	term.Store(lostRows)
 	b.write("34", "late upload")
 	must(t, b.engine.Wait(t.Context(), cluster.FilesWait{Count: 1, Strict: true}))
