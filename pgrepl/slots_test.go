@@ -70,7 +70,14 @@ func TestStandbySlotsDisplaceDivergenceSlots(t *testing.T) {
 	must(t, a.Divergence.Keep(ctx))
 	a.sql(t, `select pg_create_physical_replication_slot('other_' || i)
 		from generate_series(2, current_setting('max_replication_slots')::int) i`)
+	const kinds = "select coalesce(string_agg(slot_type, ' '), '') from pg_replication_slots where not starts_with(slot_name, 'other_')"
+	if got := a.query(t, kinds); got != "logical" {
+		t.Fatalf("the last slot is %q, want a logical one", got)
+	}
 	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
+	if got := a.query(t, kinds); got != "physical" {
+		t.Errorf("the last slot is %q, want the standby's physical one", got)
+	}
 }
 
 // loseSlot makes a primary remove WAL that its only slot still needs.
