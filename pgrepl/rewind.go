@@ -38,24 +38,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	if progress == nil {
 		progress = func(string) {}
 	}
-	if cp.data.postmaster() != 0 {
-		return ErrRunning
-	}
-	if exists(rewindMark(cp.cfg.DataDir)) {
-		return ErrRewinding
-	}
-	src, err := cp.querySource(ctx, from)
-	if err != nil {
-		return err
-	}
-	id, err := cp.user.systemID(cp.cfg.DataDir)
-	if err != nil {
-		return err
-	}
-	if id != src.systemID {
-		return fmt.Errorf("%w: this data directory has system identifier %s and the source %s", ErrForeign, id, src.systemID)
-	}
-	if err := cp.checkRewindable(ctx, src); err != nil {
+	if err := cp.checkBeforeRewind(ctx, from); err != nil {
 		return err
 	}
 	if err := cp.ensureCheckpoint(ctx, from); err != nil {
@@ -108,6 +91,28 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	}
 	progress("the rewind is complete")
 	return nil
+}
+
+// checkBeforeRewind returns why the data directory cannot be rewound to from. It changes nothing.
+func (cp *Copier) checkBeforeRewind(ctx context.Context, from Upstream) error {
+	if cp.data.postmaster() != 0 {
+		return ErrRunning
+	}
+	if exists(rewindMark(cp.cfg.DataDir)) {
+		return ErrRewinding
+	}
+	src, err := cp.querySource(ctx, from)
+	if err != nil {
+		return err
+	}
+	id, err := cp.user.systemID(cp.cfg.DataDir)
+	if err != nil {
+		return err
+	}
+	if id != src.systemID {
+		return fmt.Errorf("%w: this data directory has system identifier %s and the source %s", ErrForeign, id, src.systemID)
+	}
+	return cp.checkRewindable(ctx, src)
 }
 
 // checkRewindable rejects a standby that did not shut down cleanly. pg_rewind would start it in
