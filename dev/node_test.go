@@ -120,9 +120,12 @@ func TestInstalledNode(t *testing.T) {
 	if got := ask(t, n, "select pg_is_in_recovery()::text"); got != "true" {
 		t.Errorf("in recovery: %s", got)
 	}
+	checkRebuildExcludesServer(t, n, conf.Postgres.DataDir)
+}
 
-	// An unfinished rewind prevents it from starting.
-	mark := conf.Postgres.DataDir + ".rewinding"
+func checkRebuildExcludesServer(t *testing.T, n Node, dataDir string) {
+	// An unfinished rewind prevents the server from starting.
+	mark := dataDir + ".rewinding"
 	if err := os.WriteFile(mark, nil, 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +144,7 @@ func TestInstalledNode(t *testing.T) {
 
 	// The server and a rebuild exclude each other.
 	ask(t, n, "select 'up'")
-	rebuild := flock.New(conf.Postgres.DataDir + ".lock")
+	rebuild := flock.New(dataDir + ".lock")
 	defer rebuild.Close()
 	if ok, err := rebuild.TryLock(); ok || err != nil {
 		t.Errorf("lock of a running server: %v, %v", ok, err)

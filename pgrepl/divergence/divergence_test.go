@@ -184,13 +184,18 @@ func TestWriter(t *testing.T) {
 			t.Errorf("open %q: %v", id, err)
 		}
 	}
-	f, err := Open(dir, ids[0])
+	checkScript(t, dir, ids[0])
+}
+
+// checkScript compares the SQL of an export that TestWriter has written.
+func checkScript(t *testing.T, dir, id string) {
+	f, err := Open(dir, id)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer f.Close()
 	var text strings.Builder
-	s, err := Read(dir, ids[0])
+	s, err := Read(dir, id)
 	if err != nil {
 		t.Fatal(err)
 	}
