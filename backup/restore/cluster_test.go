@@ -40,6 +40,13 @@ func newStandby(t *testing.T, address string) *Host {
 	return h
 }
 
+// reportFiles writes the report of file-sync on a host.
+func reportFiles(t *testing.T, h *Host, r cluster.FilesReport) {
+	r.At, r.PID = time.Now(), os.Getpid()
+	must(t, os.MkdirAll(h.Layout.Run, 0o755))
+	must(t, statefile.Write(h.Layout.Files(), r))
+}
+
 // A witness that was taken over can name any timeline in Consul.
 func TestRestoreRefusesAForgedTimeline(t *testing.T) {
 	ctx, h := t.Context(), newStandby(t, "127.71.14.41")
@@ -164,22 +171,17 @@ func TestRestoreNeedsItsFolders(t *testing.T) {
 			t.Errorf("got %v, want %q", err, want)
 		}
 	}
-	report := func(r cluster.FilesReport) {
-		r.At, r.PID = time.Now(), os.Getpid()
-		must(t, os.MkdirAll(j.Layout.Run, 0o755))
-		must(t, statefile.Write(j.Layout.Files(), r))
-	}
 	id, err := folders.ID(j.Layout.Root, folder)
 	must(t, err)
 	marker := filepath.Join(folder, folders.Marker(id))
 
-	report(cluster.FilesReport{Complete: cluster.Yes})
+	reportFiles(t, j.Host, cluster.FilesReport{Complete: cluster.Yes})
 	check("cp -nT /dev/null " + marker)
 	must(t, errors.Join(os.MkdirAll(filepath.Dir(marker), 0o755), os.WriteFile(marker, nil, 0o644), os.Remove(j.Layout.Files())))
 	check("start understudy-file-sync on b")
-	report(cluster.FilesReport{Broken: true, Problem: "read-only file system"})
+	reportFiles(t, j.Host, cluster.FilesReport{Broken: true, Problem: "read-only file system"})
 	check("read-only file system")
-	report(cluster.FilesReport{Complete: cluster.No, Problem: "one file fails"}) // the restore may mend that
+	reportFiles(t, j.Host, cluster.FilesReport{Complete: cluster.No, Problem: "one file fails"}) // the restore may mend that
 	check("")
 }
 
@@ -245,9 +247,31 @@ func TestRestoreWaitsUntilASuccessorHasTheFiles(t *testing.T) {
 	}{{"a", cluster.No, true}, {"a", cluster.Yes, false}, {j.self(), cluster.No, false}} {
 		r := cluster.Report{Node: c.active, State: cluster.Active, Open: true}
 		r.Files.Complete = c.complete
-		if lag := j.describeLag(r); (lag != "") != c.waits {
+		if lag := j.describeLag(r, time.Now()); (lag != "") != c.waits {
 			t.Errorf("%+v: got %q", c, lag)
 		}
+	}
+}
+
+// A standby calls itself complete until it has heard of the restored files, and has reported again.
+func TestRestoreWaitsForFilesThatAStandbyDoesNotKnowYet(t *testing.T) {
+	j := &job{Host: newHost(t)}
+	j.Config.Files = []config.Folder{{Path: "/data"}}
+	standby := cluster.Report{Node: "a", State: cluster.Standby, Streaming: true}
+	standby.Files.Complete = cluster.Yes
+
+	reportFiles(t, j.Host, cluster.FilesReport{})
+	replaced := time.Now()
+	if j.describeLag(standby, replaced) == "" {
+		t.Error("the restore trusts reports from before it has replaced the files")
+	}
+	reportFiles(t, j.Host, cluster.FilesReport{Peers: map[string]cluster.FilesLag{"a": {Changes: 1}}})
+	if j.describeLag(standby, replaced) == "" {
+		t.Error("the restore does not wait for a file that the standby lacks")
+	}
+	reportFiles(t, j.Host, cluster.FilesReport{Peers: map[string]cluster.FilesLag{"a": {}, "offline": {Changes: 1}}})
+	if lag := j.describeLag(standby, replaced); lag != "" {
+		t.Errorf("the standby has all files, but %s", lag)
 	}
 }
 

@@ -126,19 +126,27 @@ func (j *job) confirmRemovals(ctx context.Context) error {
 
 // waitForStandbys waits until every member that answers has the restored database and files.
 func (j *job) waitForStandbys(ctx context.Context) error {
-	return j.waitForMembers(ctx, j.describeLag)
+	replaced := time.Now()
+	return j.waitForMembers(ctx, func(r cluster.Report) string { return j.describeLag(r, replaced) })
 }
 
 // describeLag says what a member still lacks, or returns "". After a failover, the active node may
 // lack the restored files too.
-func (j *job) describeLag(r cluster.Report) string {
+func (j *job) describeLag(r cluster.Report, replaced time.Time) string {
 	switch {
 	case r.State == cluster.WitnessState || r.Open && r.Node == j.self():
 		return ""
 	case !r.Open && r.State != cluster.RunnerState && (!r.Streaming || r.Position.Timeline < j.Timeline):
 		return "is " + string(r.State) + "; --skip-standbys starts the application without waiting"
-	case r.Files.Complete != cluster.Yes:
+	case r.Files.Complete != cluster.Yes || !j.hasSentFiles(r.Node, replaced):
 		return "lacks files; --skip-standbys starts the application without waiting"
 	}
 	return ""
+}
+
+// hasSentFiles reports whether this node's file-sync has found, since a time, that a member lacks
+// nothing. That member's own report may be from before it heard of the restored files.
+func (j *job) hasSentFiles(to string, since time.Time) bool {
+	own, err := j.Files()
+	return len(j.Config.Files) == 0 || err == nil && !own.At.Before(since) && own.Peers[to].Changes == 0
 }
