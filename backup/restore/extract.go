@@ -128,6 +128,7 @@ func (p *past) extractFiles(ctx context.Context, e Extract, got *Extracted) erro
 	if err != nil {
 		return err
 	}
+	p.warnOfLostVersions()
 	if files = slices.DeleteFunc(files, func(f cluster.FileVersion) bool { return !only.Contains(f.Path) }); len(files) == 0 && only != "" {
 		return fmt.Errorf("%q did not exist at that time, or is in no backup", only)
 	}

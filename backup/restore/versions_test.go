@@ -180,6 +180,19 @@ func TestRestoreWarnsOfLostVersions(t *testing.T) {
 	}
 }
 
+// A restore into a directory has no plan that could warn.
+func TestExtractWarnsOfLostVersions(t *testing.T) {
+	t.Parallel()
+	j, store := newBusyFile(t, "127.71.14.145")
+	from, err := j.open(t.Context())
+	must(t, errors.Join(err, os.RemoveAll(store.Dir), os.MkdirAll(string(j.stage()), 0o700)))
+	dir := t.TempDir()
+	must(t, from.(*past).extractFiles(t.Context(), Extract{Dir: dir}, &Extracted{Files: dir + "/files"}))
+	if said := j.Show.(*notes).text; !strings.Contains(said, "lack the versions of 1 file") {
+		t.Errorf("the restore says only %q", said)
+	}
+}
+
 // The application removes a file during a backup, and no standby has its version. Another file was
 // removed before that backup, as a version shows.
 func TestConsistentPointHasAFileThatNoStandbyKept(t *testing.T) {
