@@ -31,6 +31,8 @@ type Vitals struct {
 
 	// ClosedPorts has the ports of other voters that accept no new connection, as host:port.
 	ClosedPorts []string `json:"closed_ports,omitempty"`
+	// RoundTrips has the round-trip times to other voters, by their addresses.
+	RoundTrips map[string]time.Duration `json:"round_trips,omitempty"`
 	// UnitsRefused is true if systemd or polkit does not let the daemons control units.
 	UnitsRefused bool `json:"units_refused,omitempty"`
 	// Disabled has the units of the daemons that would not start at the next boot.

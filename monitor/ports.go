@@ -1,12 +1,15 @@
 package monitor
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"slices"
 	"strconv"
 	"sync"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/health"
@@ -26,7 +29,9 @@ const (
 func (v *vitals) watchPorts(ctx context.Context, snapshot func() health.Snapshot) {
 	var ports portProbe
 	for wait.Sleep(ctx, tryEvery) == nil {
-		v.closedPorts.Store(new(ports.try(ctx, v.host.Record.Node.Address, portsToTry(snapshot()))))
+		closed, roundTrips := ports.try(ctx, v.host.Record.Node.Address, portsToTry(snapshot()))
+		v.closedPorts.Store(&closed)
+		v.roundTrips.Store(&roundTrips)
 	}
 }
 
@@ -52,29 +57,57 @@ func portsToTry(s health.Snapshot) (addresses []string) {
 	return addresses
 }
 
-// portProbe remembers the addresses that failed in its last round.
-type portProbe struct{ failed []string }
+// portProbe remembers its last round: the addresses that failed, and the round-trip time to each host.
+type portProbe struct {
+	failed     []string
+	roundTrips map[string]time.Duration
+}
 
 // try connects from own to each address. It returns those that have failed twice in a row, because
-// a server may just be restarting.
-func (p *portProbe) try(ctx context.Context, own string, addresses []string) (closed []string) {
-	dialer := net.Dialer{Timeout: tryTimeout, LocalAddr: &net.TCPAddr{IP: net.ParseIP(own)}}
-	failed := slices.Clone(addresses)
+// a server may just be restarting. It also returns each host's shortest round-trip time of this
+// round and the last, because a link may just be busy.
+func (p *portProbe) try(ctx context.Context, own string, addresses []string) (closed []string, roundTrips map[string]time.Duration) {
+	took, errs := make([]time.Duration, len(addresses)), make([]error, len(addresses))
 	var all sync.WaitGroup
 	for i, address := range addresses {
-		all.Go(func() {
-			if c, err := dialer.DialContext(ctx, "tcp", address); err == nil {
-				c.Close()
-				failed[i] = ""
-			}
-		})
+		all.Go(func() { took[i], errs[i] = handshake(ctx, own, address) })
 	}
 	all.Wait()
-	for _, address := range failed {
-		if address != "" && slices.Contains(p.failed, address) {
-			closed = append(closed, address)
+	last := *p
+	*p = portProbe{roundTrips: map[string]time.Duration{}}
+	roundTrips = map[string]time.Duration{}
+	for i, address := range addresses {
+		if errs[i] != nil {
+			p.failed = append(p.failed, address)
+			if slices.Contains(last.failed, address) {
+				closed = append(closed, address)
+			}
+			continue
 		}
+		host, _, _ := net.SplitHostPort(address)
+		p.roundTrips[host] = min(took[i], cmp.Or(p.roundTrips[host], took[i]))
+		roundTrips[host] = min(p.roundTrips[host], last.roundTrips[host])
 	}
-	p.failed = failed
-	return closed
+	return closed, roundTrips
+}
+
+// handshake opens and closes a connection. It returns the round-trip time as the kernel has measured
+// it, which a busy host does not lengthen.
+func handshake(ctx context.Context, own, address string) (roundTrip time.Duration, err error) {
+	dialer := net.Dialer{Timeout: tryTimeout, LocalAddr: &net.TCPAddr{IP: net.ParseIP(own)}}
+	c, err := dialer.DialContext(ctx, "tcp", address)
+	if err != nil {
+		return 0, err
+	}
+	defer c.Close()
+	raw, err := c.(*net.TCPConn).SyscallConn()
+	if err != nil {
+		return 0, err
+	}
+	err = raw.Control(func(fd uintptr) {
+		if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
+			roundTrip = time.Duration(info.Rtt) * time.Microsecond
+		}
+	})
+	return roundTrip, err
 }

@@ -45,8 +45,12 @@ func TestAPortCountsAsClosedAfterTwoFailures(t *testing.T) {
 	const closed = "127.0.0.1:1"
 	var p portProbe
 	for round, want := range [][]string{nil, {closed}, {closed}} {
-		if got := p.try(t.Context(), "127.0.0.1", []string{l.Addr().String(), closed}); !slices.Equal(got, want) {
+		got, roundTrips := p.try(t.Context(), "127.0.0.1", []string{l.Addr().String(), closed})
+		if !slices.Equal(got, want) {
 			t.Errorf("round %d: got %v, want %v", round, got, want)
+		}
+		if d := roundTrips["127.0.0.1"]; (d > 0) != (round > 0) { // that needs two rounds too
+			t.Errorf("round %d: the round trip takes %s", round, d)
 		}
 	}
 }

@@ -32,12 +32,13 @@ type vitals struct {
 	probes  []*diskProbe
 	backups atomic.Pointer[cluster.BackupReport] // set by watchBackups
 
-	closedPorts  atomic.Pointer[[]string] // set by watchPorts
-	disabled     atomic.Pointer[[]string] // set by watchBoot
-	crashing     atomic.Pointer[[]string] // set by watchRestarts
-	strayServers atomic.Pointer[[]string] // set by watchServers
-	raftBehind   atomic.Bool              // set by watchRaftLog
-	unitsRefused atomic.Bool              // set by watchPolkit
+	closedPorts  atomic.Pointer[[]string]                 // set by watchPorts
+	roundTrips   atomic.Pointer[map[string]time.Duration] // set by watchPorts
+	disabled     atomic.Pointer[[]string]                 // set by watchBoot
+	crashing     atomic.Pointer[[]string]                 // set by watchRestarts
+	strayServers atomic.Pointer[[]string]                 // set by watchServers
+	raftBehind   atomic.Bool                              // set by watchRaftLog
+	unitsRefused atomic.Bool                              // set by watchPolkit
 }
 
 // publish writes the vitals when they are due, or when the monitor's own state has changed.
@@ -57,6 +58,9 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	v.last.UnreadableKey, v.last.NoCAKey, v.last.RenewalStuck = v.unreadableKey(), v.lacksCAKey(), v.isRenewalStuck()
 	if report := v.backups.Load(); report != nil {
 		v.last.Backups = *report
+	}
+	if roundTrips := v.roundTrips.Load(); roundTrips != nil {
+		v.last.RoundTrips = *roundTrips
 	}
 	v.last.ClosedPorts, v.last.StrayServers = listOf(&v.closedPorts), listOf(&v.strayServers)
 	v.last.Disabled, v.last.Crashing = listOf(&v.disabled), listOf(&v.crashing)

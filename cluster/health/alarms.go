@@ -115,6 +115,7 @@ func Alarms(s Snapshot) []Alarm {
 		j.configFile(n)
 		j.certificates(n)
 		j.daemons(n)
+		j.distances(n)
 		j.jobs(n)
 	}
 	Sort(j.alarms)

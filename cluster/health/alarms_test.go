@@ -131,6 +131,10 @@ var alarmCases = []struct {
 	{"critical certificate", func(_ *Snapshot, a, b *Node) { a.Report.Vitals.CAExpires, b.Report.Vitals.CAExpires = now, now }},
 	{"warning clock a", func(s *Snapshot, _, b *Node) { b.ClockAhead, s.Nodes[2].ClockAhead = time.Minute, time.Minute }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.ClosedPorts = []string{"10.0.0.3:8009"} }},
+	{"", func(s *Snapshot, _, b *Node) { setRoundTrip(s, b, 100*time.Millisecond, "1") }},
+	{"warning daemon b", func(s *Snapshot, _, b *Node) { setRoundTrip(s, b, 150*time.Millisecond, "1") }},
+	{"", func(s *Snapshot, _, b *Node) { setRoundTrip(s, b, 150*time.Millisecond, "2") }},
+	{"warning daemon b", func(s *Snapshot, _, b *Node) { setRoundTrip(s, b, 250*time.Millisecond, "10") }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.UnitsRefused = true }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Failing["postgres-port"] = "does not accept connections" }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Failing["postgres-answer"] = "does not answer a query" }},
@@ -330,4 +334,11 @@ func TestRemedyForAFailedNode(t *testing.T) {
 
 func setReadOnly(n *Node, value string) {
 	n.Report.Settings.Compared = cluster.PostgresSettings{"default_transaction_read_only": value}
+}
+
+// setRoundTrip puts the witness at a distance from n.
+func setRoundTrip(s *Snapshot, n *Node, d time.Duration, multiplier string) {
+	s.View.Info.Options = cluster.Options{"check_ttl_multiplier": multiplier}
+	s.Nodes[2].Address = "10.0.0.3"
+	n.Report.Vitals.RoundTrips = map[string]time.Duration{"10.0.0.3": d}
 }

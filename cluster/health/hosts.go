@@ -29,6 +29,28 @@ func (j *judge) clocks() {
 	}
 }
 
+// A winner takes the lock in about seven round trips to Consul's leader, within its first lease.
+// check_ttl_multiplier stretches that lease, but not Consul's own timeouts.
+const (
+	maxRoundTrip          = 100 * time.Millisecond
+	maxStretchedRoundTrip = 200 * time.Millisecond
+)
+
+// distances reports the voters that are too far from a manager. Any of them can be Consul's leader.
+func (j *judge) distances(n Node) {
+	if n.Kind != cluster.Manager {
+		return
+	}
+	limit := min(j.View.Options(n.Name).Stretch(maxRoundTrip), maxStretchedRoundTrip)
+	for _, other := range j.Nodes {
+		if d := n.Report.Vitals.RoundTrips[other.Address]; d > limit {
+			j.add(Daemon, n.Name, Warning, `See "Round-trip times" in docs/reference/ports.md.`,
+				"a round trip from %s to %s takes %s, so the next failover may fail", n.Name, other.Name,
+				d.Round(time.Millisecond)).addCauses("far from " + other.Name)
+		}
+	}
+}
+
 // Remedies for a disk.
 const (
 	makeRoom   = "Free some space, or enlarge the disk."
