@@ -39,6 +39,7 @@ type rejoiner struct {
 	refusals  int           // how many rewinds in a row got no session on their source
 	failure   error         // of the last rewind or clone
 	failedIn  cluster.Epoch // of that failure
+	reported  string        // the message of the last event of a clone
 	blockedIn cluster.Epoch // in which an event has reported a failed export
 }
 
@@ -103,10 +104,7 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		cloneReason = "its writes could not be exported"
 	}
 	if cloneReason != "" {
-		if r.failure != nil && r.failedIn == active.Epoch {
-			cloneReason += "; the last attempt failed: " + cluster.OneLine(r.failure.Error())
-		}
-		r.Journal.Write(cluster.EventClone, active.Epoch, fmt.Sprintf("%s is cloned from %s: %s", r.Node, source.Name, cloneReason), nil)
+		r.reportClone(active.Epoch, fmt.Sprintf("%s is cloned from %s: %s", r.Node, source.Name, cloneReason))
 		err = r.Postgres.Clone(ctx, source, r.onProgress("clone"))
 	} else {
 		r.Journal.Write(cluster.EventRewind, active.Epoch, fmt.Sprintf("%s is rewound to %s", r.Node, source.Name), nil)
@@ -138,6 +136,19 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 		return err
 	}
 	return r.waitUntilConsistent(ctx, source, active.Epoch)
+}
+
+// reportClone records the event of a clone. A retry gets none if it has nothing new to say: Consul
+// keeps only the newest events, and retries would displace all others within an hour.
+func (r *rejoiner) reportClone(epoch cluster.Epoch, message string) {
+	if r.failure != nil && r.failedIn == epoch {
+		message += "; the last attempt failed: " + cluster.OneLine(r.failure.Error())
+		if message == r.reported {
+			return
+		}
+	}
+	r.reported = message
+	r.Journal.Write(cluster.EventClone, epoch, message, nil)
 }
 
 // giveUpWrites exports what only this node has, and tells file-sync whether that includes rows. It
