@@ -152,7 +152,7 @@ func TestTheRemedyFitsTheCause(t *testing.T) {
 		"journalctl -k":              func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "read-only file system" },
 		"understudy-postgres-helper": func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "hangs: a write has not ended for 28s" },
 		"divergence apply --yes ID":  func(n *Node) { n.Report.Vitals.KeptWrites = []string{"x"} },
-		"Mount the right disk":       func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "missing; " + cluster.MountHint },
+		"reboot without mounting it": func(n *Node) { n.Failing[string(cluster.CheckStorage)] = "missing; " + cluster.MountHint },
 	} {
 		s := healthy()
 		spoil(&s.Nodes[1])

@@ -63,7 +63,7 @@ func (j *judge) storage(n Node) {
 		remedy := "Look for disk errors with 'journalctl -k' on that node."
 		switch {
 		case strings.Contains(output, cluster.MountHint):
-			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Mount the right disk, and reboot."
+			remedy = "Check the mount with 'findmnt -T /var/lib/postgresql'. Put the right disk into /etc/fstab, and reboot without mounting it first."
 		case strings.Contains(output, cluster.FullHint), strings.Contains(output, "no space left"):
 			remedy = makeRoom
 		case strings.Contains(output, cluster.HangHint):
