@@ -57,7 +57,7 @@ func portsToTry(s health.Snapshot) (addresses []string) {
 	return addresses
 }
 
-// portProbe remembers its last round: the addresses that failed, and the round-trip time to each host.
+// portProbe remembers its last round: the addresses that failed, and each host's round-trip time.
 type portProbe struct {
 	failed     []string
 	roundTrips map[string]time.Duration
@@ -91,8 +91,8 @@ func (p *portProbe) try(ctx context.Context, own string, addresses []string) (cl
 	return closed, roundTrips
 }
 
-// handshake opens and closes a connection. It returns the round-trip time as the kernel has measured
-// it, which a busy host does not lengthen.
+// handshake opens and closes a connection. It returns the round-trip time as the kernel has
+// measured it, which a busy host does not lengthen.
 func handshake(ctx context.Context, own, address string) (roundTrip time.Duration, err error) {
 	dialer := net.Dialer{Timeout: tryTimeout, LocalAddr: &net.TCPAddr{IP: net.ParseIP(own)}}
 	c, err := dialer.DialContext(ctx, "tcp", address)
