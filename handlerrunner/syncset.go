@@ -230,15 +230,8 @@ func (s *syncSet) republish(ctx context.Context, epoch cluster.Epoch) error {
 
 // releaseChanges releases, now and then, the row changes that every standby has.
 func (s *syncSet) releaseChanges(db cluster.Database, others []string) {
-	all := db.Position.LSN
-	for _, name := range others {
-		i := slices.IndexFunc(db.Standbys, func(d cluster.Downstream) bool { return d.Name == name })
-		if i < 0 {
-			return
-		}
-		all = min(all, db.Standbys[i].Flushed)
-	}
-	if time.Since(s.released) < releaseEvery {
+	all, known := flushedByAll(db, others)
+	if !known || time.Since(s.released) < releaseEvery {
 		return
 	}
 	s.released = time.Now()
@@ -246,6 +239,20 @@ func (s *syncSet) releaseChanges(db cluster.Database, others []string) {
 		s.db.keepChanges(ctx, all)
 		return nil
 	}, nil)
+}
+
+// flushedByAll returns how far all these standbys have the WAL. That is unknown while one is
+// missing, or has only just connected.
+func flushedByAll(db cluster.Database, names []string) (all wal.LSN, known bool) {
+	all = db.Position.LSN
+	for _, name := range names {
+		i := slices.IndexFunc(db.Standbys, func(d cluster.Downstream) bool { return d.Name == name })
+		if i < 0 {
+			return 0, false
+		}
+		all = min(all, db.Standbys[i].Flushed)
+	}
+	return all, all > 0
 }
 
 // caughtUp reports whether k members of the applied quorum have every commit that did not wait for

@@ -45,6 +45,17 @@ func TestLastConnected(t *testing.T) {
 	}
 }
 
+// A zero must not reach KeepChanges, which would then alter tables while clients use them.
+func TestFlushedByAll(t *testing.T) {
+	db := cluster.Database{Position: wal.Position{LSN: 900},
+		Standbys: []cluster.Downstream{{Name: "b", Flushed: 700}, {Name: "c", Flushed: 800}, {Name: "new"}}}
+	for other, want := range map[string]wal.LSN{"b": 700, "new": 0, "missing": 0} {
+		if got, known := flushedByAll(db, []string{"c", other}); got != want || known != (want > 0) {
+			t.Errorf("with %s: got %v, %v", other, got, known)
+		}
+	}
+}
+
 func TestCaughtUp(t *testing.T) {
 	want := cluster.Quorum{Members: []string{"b", "c"}, K: 1}
 	at := func(lsn wal.LSN, q cluster.Quorum, standbys ...cluster.Downstream) cluster.Database {
