@@ -260,18 +260,31 @@ func TestRestoreWaitsForFilesThatAStandbyDoesNotKnowYet(t *testing.T) {
 	standby := cluster.Report{Node: "a", State: cluster.Standby, Streaming: true}
 	standby.Files.Complete = cluster.Yes
 
-	reportFiles(t, j.Host, cluster.FilesReport{})
+	type peers = map[string]cluster.FilesLag
+	reportFiles(t, j.Host, cluster.FilesReport{Peers: peers{"a": {}}})
 	replaced := time.Now()
 	if j.describeLag(standby, replaced) == "" {
 		t.Error("the restore trusts reports from before it has replaced the files")
 	}
-	reportFiles(t, j.Host, cluster.FilesReport{Peers: map[string]cluster.FilesLag{"a": {Changes: 1}}})
-	if j.describeLag(standby, replaced) == "" {
-		t.Error("the restore does not wait for a file that the standby lacks")
-	}
-	reportFiles(t, j.Host, cluster.FilesReport{Peers: map[string]cluster.FilesLag{"a": {}, "offline": {Changes: 1}}})
-	if lag := j.describeLag(standby, replaced); lag != "" {
-		t.Errorf("the standby has all files, but %s", lag)
+	for name, c := range map[string]struct {
+		member string
+		ignore []string // of that member
+		peers  peers
+		waits  bool
+	}{
+		"it lacks a file":                {"a", nil, peers{"a": {Changes: 1}}, true},
+		"it has all files":               {"a", nil, peers{"a": {}, "offline": {Changes: 1}}, false},
+		"it ignores the file":            {"a", []string{"*.log"}, peers{"a": {Changes: 1}}, false},
+		"a large file keeps growing":     {"a", nil, peers{"a": {Changes: 1, Unhashed: 1}}, false},
+		"it also lacks another file":     {"a", nil, peers{"a": {Changes: 2, Unhashed: 1}}, true},
+		"file-sync has just restarted":   {"a", nil, nil, true},
+		"it is this node, now a standby": {j.self(), nil, peers{"a": {}}, false},
+	} {
+		standby.Node, standby.Files.Folders = c.member, map[string][]string{"/data": c.ignore}
+		reportFiles(t, j.Host, cluster.FilesReport{Folders: map[string][]string{"/data": nil}, Peers: c.peers})
+		if lag := j.describeLag(standby, replaced); (lag != "") != c.waits {
+			t.Errorf("%s: got %q", name, lag)
+		}
 	}
 }
 

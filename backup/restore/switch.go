@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/api"
@@ -138,7 +140,7 @@ func (j *job) describeLag(r cluster.Report, replaced time.Time) string {
 		return ""
 	case !r.Open && r.State != cluster.RunnerState && (!r.Streaming || r.Position.Timeline < j.Timeline):
 		return "is " + string(r.State) + "; --skip-standbys starts the application without waiting"
-	case r.Files.Complete != cluster.Yes || !j.hasSentFiles(r.Node, replaced):
+	case r.Files.Complete != cluster.Yes || !j.hasSentFiles(r, replaced):
 		return "lacks files; --skip-standbys starts the application without waiting"
 	}
 	return ""
@@ -146,7 +148,18 @@ func (j *job) describeLag(r cluster.Report, replaced time.Time) string {
 
 // hasSentFiles reports whether this node's file-sync has found, since a time, that a member lacks
 // nothing. That member's own report may be from before it heard of the restored files.
-func (j *job) hasSentFiles(to string, since time.Time) bool {
+func (j *job) hasSentFiles(to cluster.Report, since time.Time) bool {
+	if len(j.Config.Files) == 0 || to.Node == j.self() {
+		return true
+	}
 	own, err := j.Files()
-	return len(j.Config.Files) == 0 || err == nil && !own.At.Before(since) && own.Peers[to].Changes == 0
+	if err != nil || own.At.Before(since) {
+		return false
+	}
+	if !maps.EqualFunc(own.Folders, to.Files.Folders, slices.Equal) {
+		return true // it would lack for ever what only it ignores
+	}
+	// confirmRemovals has had the restored files hashed. Another file may never stop changing.
+	lag, compared := own.Peers[to.Node]
+	return compared && lag.Changes == lag.Unhashed
 }
