@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -138,12 +139,15 @@ func (r *rejoiner) rejoin(ctx context.Context) error {
 	return r.waitUntilConsistent(ctx, source, active.Epoch)
 }
 
+// numbers matches what changes in an error while its cause stays, such as the free space.
+var numbers = regexp.MustCompile(`\d+`)
+
 // reportClone records the event of a clone. A retry gets none if it has nothing new to say: Consul
 // keeps only the newest events, and retries would displace all others within an hour.
 func (r *rejoiner) reportClone(epoch cluster.Epoch, message string) {
 	if r.failure != nil && r.failedIn == epoch {
 		message += "; the last attempt failed: " + cluster.OneLine(r.failure.Error())
-		if message == r.reported {
+		if numbers.ReplaceAllString(message, "") == numbers.ReplaceAllString(r.reported, "") {
 			return
 		}
 	}
