@@ -137,6 +137,7 @@ func (h *Host) Postgres() (*pgrepl.Server, error) {
 		BinDir: c.BinDir, DataDir: c.DataDir, ConfigFile: c.ConfigFile, Port: c.Port, Address: n.Address,
 		SocketDir: h.SocketDir(), SystemUser: c.User, NodeName: n.Name,
 		ListenOnAll: h.Config.Address.IsValid(), Parameters: c.Parameters, Logger: h.Log,
+		CloneMBPerSecond: c.CloneMBPerSecond,
 	})
 }
 

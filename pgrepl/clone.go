@@ -128,6 +128,9 @@ func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src 
 		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--label=" + copyApp,
 		"--checkpoint=fast", "--progress", "--no-password",
 		"--no-manifest"} // the source would build it in a temporary file, which temp_file_limit may forbid
+	if rate := cp.cfg.CloneMBPerSecond; rate > 0 {
+		argv = append(argv, fmt.Sprintf("--max-rate=%.0fk", rate*1024))
+	}
 	_, err := cp.user.Run(ctx, command.Op{
 		Label: "copy the database", Argv: argv,
 		Env:  []string{"PGOPTIONS=-c statement_timeout=0 -c wal_sender_timeout=60s"},

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -83,6 +84,27 @@ func TestCloneKeepsOldDirectories(t *testing.T) {
 	b.boot(t)
 	if err := b.Copier.Clone(ctx, a.upstream(), nil); !errors.Is(err, pgrepl.ErrRunning) {
 		t.Errorf("clone over a running server: %v", err)
+	}
+}
+
+// A clone that fills a slow link ends the active node's lease.
+func TestCloneKeepsToItsRate(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	ca := pgtest.NewCA(t)
+	a := newPrimary(t, ca, "node-a", "127.10.2.11")
+	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
+	b := newNode(t, ca, "node-b", "127.10.2.12", pgtest.Fresh)
+	conf := configOf(b.Instance, "node-b")
+	conf.CloneMBPerSecond = 2.5
+	limited, err := pgrepl.New(conf)
+	must(t, err)
+	defer limited.Close()
+
+	began := time.Now()
+	must(t, limited.Copier.Clone(ctx, a.upstream(), nil))
+	if took := time.Since(began); took < 8*time.Second { // an empty server has over 20 MB
+		t.Errorf("the clone took only %s", took)
 	}
 }
 

@@ -131,6 +131,9 @@ type Config struct {
 	// arrives after its start.
 	ListenOnAll bool
 
+	// CloneMBPerSecond limits how fast a clone copies the data directory. 0 is no limit.
+	CloneMBPerSecond float64
+
 	Superuser  string            // the existing superuser; defaults to postgres
 	Parameters map[string]string // extra settings; see CheckParameters
 	Logger     *slog.Logger      // nil disables logging

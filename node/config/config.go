@@ -58,6 +58,8 @@ type Postgres struct {
 	Unit       string            `yaml:"unit"` // the unit that runs it
 	Parameters map[string]string `yaml:"parameters"`
 	Detected   Detected          `yaml:"-"`
+
+	CloneMBPerSecond float64 `yaml:"clone_mb_per_second"` // 0 is no limit
 }
 
 // Folder is a directory of files that all members hold.
@@ -183,6 +185,9 @@ func (c *Config) validate() error {
 	}
 	if p := c.Postgres.Port; c.Node.Kind == cluster.Manager && (p < 1 || p > 65535) {
 		return fmt.Errorf("postgres.port: %d is not a port", p)
+	}
+	if r := c.Postgres.CloneMBPerSecond; r != 0 && !(r >= 0.1 && r <= 1024) { // pg_basebackup takes 32 kB to 1024 MB
+		return fmt.Errorf("postgres.clone_mb_per_second: %v is neither 0 nor between 0.1 and 1024", r)
 	}
 	if (c.Dashboard.CertFile == "") != (c.Dashboard.KeyFile == "") {
 		return errors.New("dashboard needs both cert_file and key_file, or neither")
