@@ -10,7 +10,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -87,35 +86,11 @@ func TestCloneKeepsOldDirectories(t *testing.T) {
 	}
 }
 
-// A clone that fills a slow link ends the active node's lease.
-func TestCloneKeepsToItsRate(t *testing.T) {
-	t.Parallel()
-	ctx := ctxOf(t)
-	ca := pgtest.NewCA(t)
-	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
-	b := newNode(t, ca, "node-b", "127.10.2.12", pgtest.Fresh)
-	conf := configOf(b.Instance, "node-b")
-	conf.CloneMBPerSecond = 2.5
-	limited, err := pgrepl.New(conf)
-	must(t, err)
-	defer limited.Close()
-
-	began := time.Now()
-	must(t, limited.Copier.Clone(ctx, a.upstream(), nil))
-	if took := time.Since(began); took < 8*time.Second { // an empty server has over 20 MB
-		t.Errorf("the clone took only %s", took)
-	}
-}
-
 // The data that a node had before it joined is kept under a new name.
 func TestFirstCloneKeepsTheOldData(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	ca := pgtest.NewCA(t)
-	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
-	b := newNode(t, ca, "node-b", "127.10.2.12", pgtest.Fresh)
+	a, b := newClonePair(t, pgtest.Fresh)
 	before, err := b.Data.ControlData(ctx)
 	must(t, err)
 	_, err = a.Settings.ApplyShared(ctx, cluster.PostgresSettings{"temp_file_limit": "0"}) // a clone needs no temporary file
@@ -166,10 +141,7 @@ func TestDiskFillsUp(t *testing.T) {
 		return
 	}
 	ctx := ctxOf(t)
-	ca := pgtest.NewCA(t)
-	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
-	b := newNode(t, ca, "node-b", "127.10.2.12")
+	a, b := newClonePair(t)
 	parent, kept := filepath.Dir(b.Instance.DataDir), b.Instance.Root+"/kept"
 	must(t, os.Rename(b.Instance.DataDir, kept))
 	must(t, syscall.Mount("tmpfs", parent, "tmpfs", 0, "size=450m,mode=0755"))
@@ -200,10 +172,7 @@ func TestDiskFillsUp(t *testing.T) {
 func TestOneCloneAtATime(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	ca := pgtest.NewCA(t)
-	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
-	b := newNode(t, ca, "node-b", "127.10.2.12")
+	a, b := newClonePair(t)
 	other, err := pgrepl.New(configOf(b.Instance, "node-b"))
 	must(t, err)
 	var second error

@@ -6,18 +6,13 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-
-	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // newCloneTarget returns a primary, and a stopped and complete copy of it. clone repeats the clone,
 // and reports whether it began to copy.
 func newCloneTarget(t *testing.T) (a, b *node, clone func() (copied bool, err error)) {
 	t.Helper()
-	ca := pgtest.NewCA(t)
-	a = newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.Replication.EnsureSlots(ctxOf(t), "1", []string{"node-b"}))
-	b = newNode(t, ca, "node-b", "127.10.2.12")
+	a, b = newClonePair(t)
 	must(t, os.RemoveAll(b.Instance.DataDir))
 	clone = func() (copied bool, err error) {
 		waitFor(t, "the slot is free", func() bool {

@@ -40,6 +40,15 @@ func newNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.O
 	return n
 }
 
+// newClonePair returns a primary, and a node for which it has a slot. opts apply to that node.
+func newClonePair(t *testing.T, opts ...pgtest.Option) (a, b *node) {
+	t.Helper()
+	ca := pgtest.NewCA(t)
+	a = newPrimary(t, ca, "node-a", "127.10.2.11")
+	must(t, a.Replication.EnsureSlots(ctxOf(t), "1", []string{"node-b"}))
+	return a, newNode(t, ca, "node-b", "127.10.2.12", opts...)
+}
+
 // bareNode returns a server that is not prepared.
 func bareNode(t *testing.T, ca *pgtest.CA, name, address string, opts ...pgtest.Option) *node {
 	t.Helper()

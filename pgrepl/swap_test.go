@@ -8,17 +8,13 @@ import (
 	"testing"
 
 	"github.com/understudy-ha/understudy/pgrepl"
-	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
 // A server that starts outside its unit takes no lock. It must not end up in the old directory.
 func TestNoServerRunsInASwappedOutDirectory(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
-	ca := pgtest.NewCA(t)
-	a := newPrimary(t, ca, "node-a", "127.10.2.11")
-	must(t, a.Replication.EnsureSlots(ctx, "1", []string{"node-b"}))
-	b := newNode(t, ca, "node-b", "127.10.2.12")
+	a, b := newClonePair(t)
 	dir := b.Instance.DataDir
 
 	err := b.Copier.Clone(ctx, a.upstream(), func(line string) {
