@@ -74,7 +74,7 @@ func startCommand() *urfave.Command {
 			if err := membership.Start(ctx, h, r, newProgress(c).Step); err != nil {
 				return withNextStep(err, "start", h)
 			}
-			printWarnings(out(c), walRoomWarning(ctx, h), unloggedWarning(ctx, h), mappedWarning(h), mountedWarning(h))
+			printWarnings(out(c), walRoomWarning(ctx, h), unloggedWarning(ctx, h), mappedWarning(h), mountedWarning(h), attributesWarning(h))
 			fmt.Fprintf(out(c), "%s is the active node of cluster %s.\n"+
 				"Next, run 'understudy cluster token create' here, then 'understudy cluster join --token-file - %s' on each other host.\n",
 				h.Record.Node.Name, h.Record.Info.ID, h.Record.Node.Address)

@@ -70,7 +70,7 @@ func examine(c *urfave.Context) []finding {
 	if err != nil {
 		return findings
 	}
-	for _, warning := range []string{mappedWarning(h), mountedWarning(h)} {
+	for _, warning := range []string{mappedWarning(h), mountedWarning(h), attributesWarning(h)} {
 		if warning != "" {
 			findings = append(findings, finding{Result: string(health.Warning), Text: warning + "."})
 		}
