@@ -28,7 +28,7 @@ func TestActive(t *testing.T) {
 		"this node, without a lease": {func(l *cluster.Leader) { l.Node = "a" }, cluster.Majority, ""},
 	} {
 		dir := t.TempDir()
-		h, err := New(Options{Node: "a", State: filepath.Join(dir, "state.json"), Known: filepath.Join(dir, "known.json"),
+		h, err := New(Options{Node: "a", StateFile: filepath.Join(dir, "state.json"), ViewFile: filepath.Join(dir, "known.json"),
 			Verdict: func() cluster.VerdictReport { return cluster.VerdictReport{Verdict: c.verdict} }, Log: slog.New(slog.DiscardHandler)})
 		if err != nil {
 			t.Fatal(err)
@@ -59,7 +59,7 @@ func TestRole(t *testing.T) {
 		if err := statefile.Write(file, savedState{State: c.state}); err != nil {
 			t.Fatal(err)
 		}
-		h, err := New(Options{Node: "a", State: file, Log: slog.New(slog.DiscardHandler)})
+		h, err := New(Options{Node: "a", StateFile: file, Log: slog.New(slog.DiscardHandler)})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -72,7 +72,7 @@ func New(options Options) (*Handler, error) {
 	if !o.Kind.HasDatabase() {
 		o.PostgresUnit = ""
 	}
-	state, err := openStateStore(o.State, o.Log)
+	state, err := openStateStore(o.StateFile, o.Log)
 	if err != nil {
 		return nil, err
 	}

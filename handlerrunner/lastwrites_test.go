@@ -17,7 +17,7 @@ import (
 // newHandler returns the Handler of a new node, without running it.
 func newHandler(t *testing.T, o Options) *Handler {
 	t.Helper()
-	o.State, o.Log = filepath.Join(t.TempDir(), "state.json"), slog.New(slog.DiscardHandler)
+	o.StateFile, o.Log = filepath.Join(t.TempDir(), "state.json"), slog.New(slog.DiscardHandler)
 	h, err := New(o)
 	if err != nil {
 		t.Fatal(err)

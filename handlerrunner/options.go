@@ -14,8 +14,9 @@ type Options struct {
 	Node    string // this node's name
 	Kind    cluster.Kind
 	Version string
-	State   string // the state file
-	Known   string // the file with the last view of the cluster
+
+	StateFile string // the node's state, promise and timelines
+	ViewFile  string // the last view of the cluster
 
 	Store         Store
 	Locks         Locks

@@ -34,7 +34,7 @@ func TestResumeDoesNotWaitForSilentConsul(t *testing.T) {
 		t.Fatal(err)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Journal: noJournal{}, SetDeadman: func(time.Time) {}, Log: slog.New(slog.DiscardHandler)})
+		h, err := New(Options{Node: "a", StateFile: file, Locks: silentLocks{}, Journal: noJournal{}, SetDeadman: func(time.Time) {}, Log: slog.New(slog.DiscardHandler)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -86,7 +86,7 @@ func TestLeaseEndsWhileConsulIsSilent(t *testing.T) {
 // A promise that could not be saved is not given on a second request either.
 func TestPromiseIsSavedBeforeItIsGiven(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "state")
-	h, err := New(Options{Node: "a", State: filepath.Join(dir, "a.json"), Log: slog.New(slog.DiscardHandler)})
+	h, err := New(Options{Node: "a", StateFile: filepath.Join(dir, "a.json"), Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -102,7 +102,7 @@ func TestPromiseIsSavedBeforeItIsGiven(t *testing.T) {
 	if e, err := h.state.promise(7, 1); e != 7 || err != nil {
 		t.Errorf("promised epoch %d, %v, want 7", e, err)
 	}
-	again, err := New(Options{Node: "a", State: h.State, Log: h.Log})
+	again, err := New(Options{Node: "a", StateFile: h.StateFile, Log: h.Log})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -127,7 +127,7 @@ func TestSwitchStaysIfTheDriverEndsBeforeItsFirstRound(t *testing.T) {
 	}
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	h, err := New(Options{Node: "a", State: file, Locks: silentLocks{}, Store: silentStore{}, Journal: noJournal{},
+	h, err := New(Options{Node: "a", StateFile: file, Locks: silentLocks{}, Store: silentStore{}, Journal: noJournal{},
 		SetDeadman: func(until time.Time) { t.Errorf("the switch is set to %v", until) }, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
@@ -140,7 +140,7 @@ func TestSwitchStaysIfTheDriverEndsBeforeItsFirstRound(t *testing.T) {
 // The leader units must not run beside a successor for the time that the driver had to stop them.
 func TestSwitchFiresIfTheDriverEndsInItsFence(t *testing.T) {
 	var deadline time.Time
-	h, err := New(Options{Node: "a", Kind: cluster.Runner, State: filepath.Join(t.TempDir(), "state.json"),
+	h, err := New(Options{Node: "a", Kind: cluster.Runner, StateFile: filepath.Join(t.TempDir(), "state.json"),
 		SetDeadman: func(until time.Time) { deadline = until }, Log: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)

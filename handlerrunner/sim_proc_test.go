@@ -46,7 +46,7 @@ func (s *simulation) bootLocked(h *host) {
 		pg = runnerPG{}
 	}
 	handler, err := New(Options{
-		Node: h.name, Kind: h.kind, Version: "simulation", State: p.state, Known: p.state + known,
+		Node: h.name, Kind: h.kind, Version: "simulation", StateFile: p.state, ViewFile: p.state + known,
 		Store: &simStore{p}, Locks: &simLocks{p}, Postgres: pg,
 		Units: simUnits{h.units, p}, Peers: simPeers{p}, MinorityPeers: simPeers{p}, Journal: simJournal{p},
 		Storage: p.storage, Services: func() cluster.ServicesReport { return cluster.ServicesReport{} },

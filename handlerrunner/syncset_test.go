@@ -128,7 +128,7 @@ func TestTimeWithoutAConnectionIsAStall(t *testing.T) {
 // An unreadable state file is not mistaken for that of a new node.
 func TestNewRefusesABrokenState(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "state.json")
-	o := Options{Node: "a", State: file, Log: slog.New(slog.DiscardHandler)}
+	o := Options{Node: "a", StateFile: file, Log: slog.New(slog.DiscardHandler)}
 	h, err := New(o)
 	if err != nil || h.state.get().State != cluster.Joining {
 		t.Fatalf("a new node: %v, %v", h, err)

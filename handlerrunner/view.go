@@ -32,7 +32,7 @@ type viewCache struct {
 
 // loadViewCache begins with the view that the last run has saved.
 func loadViewCache(o *Options) *viewCache {
-	v, err := statefile.Read[cluster.View](o.Known)
+	v, err := statefile.Read[cluster.View](o.ViewFile)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		o.Log.Warn("the last view of the cluster cannot be read", "error", err)
 	}
@@ -87,7 +87,7 @@ func (c *viewCache) save(before, v cluster.View) {
 		len(before.Removed) == len(v.Removed) {
 		return
 	}
-	if err := statefile.Write(c.Known, v); err != nil {
+	if err := statefile.Write(c.ViewFile, v); err != nil {
 		c.Log.Warn("cannot save the view of the cluster", "error", err)
 	}
 }

@@ -298,10 +298,10 @@ func (h *host) start() {
 	}
 	var handler *Handler
 	handler, err := New(Options{
-		Node: h.name, Kind: h.kind, Version: "scenario", State: filepath.Join(h.w.dir, h.name+".json"),
+		Node: h.name, Kind: h.kind, Version: "scenario", StateFile: filepath.Join(h.w.dir, h.name+".json"),
 		Store: &fakeStore{h}, Locks: &fakeLocks{h}, Postgres: pg, Units: h.units,
-		Known: filepath.Join(h.w.dir, h.name+".view.json"),
-		Peers: &fakePeers{h}, MinorityPeers: &fakePeers{h}, Journal: &fakeJournal{h},
+		ViewFile: filepath.Join(h.w.dir, h.name+".view.json"),
+		Peers:    &fakePeers{h}, MinorityPeers: &fakePeers{h}, Journal: &fakeJournal{h},
 		Verdict:   func() cluster.VerdictReport { h.stallDriver(handler); return h.report() },
 		WaitFiles: h.waitFiles,
 		Files:     h.files, HasFolders: true,

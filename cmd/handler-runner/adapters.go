@@ -85,7 +85,7 @@ func (a *adapters) options() handlerrunner.Options {
 	leaving := *a.host // Leave changes the record
 	return handlerrunner.Options{
 		Node: a.host.Record.Node.Name, Kind: a.host.Record.Node.Kind, Version: node.Version,
-		State: a.host.Layout.Handler(), Known: a.host.Layout.LastView(),
+		StateFile: a.host.Layout.Handler(), ViewFile: a.host.Layout.LastView(),
 		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units(), c.Postgres.Unit, c.Services.Leader},
 		Peers: a.peers, MinorityPeers: minorityPeers{a.peers}, Journal: a.journal,
 		Verdict: a.host.Verdict, Services: a.host.Services,
