@@ -46,15 +46,15 @@ type autoHandOver struct {
 // watchPreferred hands over to the preferred primary when that is due, until ctx ends. Standbys
 // track its health too, because any of them may become active.
 func (a *autoHandOver) watchPreferred(ctx context.Context) {
-	tick := time.NewTicker(failbackPeriod)
-	defer tick.Stop()
+	ticker := time.NewTicker(failbackPeriod)
+	defer ticker.Stop()
 	var preferred string
 	var past election.Failback
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-tick.C:
+		case <-ticker.C:
 		}
 		view := a.view.get()
 		if p := view.Options("").Get("preferred_primary"); p != preferred {
@@ -106,12 +106,12 @@ func (a *autoHandOver) isHealthy(ctx context.Context, view cluster.View, node st
 // watchFaults hands over when the application or a folder fails on the active node, until ctx ends.
 func (a *autoHandOver) watchFaults(ctx context.Context) {
 	var watch election.FaultWatch
-	for wait.Sleep(ctx, unitsPeriod) == nil {
+	for wait.Sleep(ctx, watchPeriod) == nil {
 		if l := a.view.get().Leader; l.Held && l.Ready {
 			delete(a.triedAt, l.Node)
 		}
 		var due []election.Fault
-		watch, due = watch.Next(a.observe(), unitsPeriod)
+		watch, due = watch.Next(a.observe(), watchPeriod)
 		for _, fault := range due {
 			if r := a.requestFor(ctx, fault); r.target != "" {
 				a.leave(ctx, fault, r)

@@ -12,9 +12,7 @@ import (
 )
 
 const (
-	// The periods differ from the driver's tick, so that the simulator's order never depends on
-	// chance.
-	unitsPeriod         = tick - 13*time.Millisecond - time.Nanosecond
+	// compatibilityPeriod is no multiple of tick; watchPeriod says why.
 	compatibilityPeriod = time.Minute + time.Nanosecond
 
 	// failureMemory is how long a node is avoided after the application has failed on it while it
@@ -129,9 +127,9 @@ func (e *eligibility) recordAppFailure() {
 // watchCompatibility notices when this host sorts text in another order than the indexes do, or
 // lacks a locale or an extension.
 func (e *eligibility) watchCompatibility(ctx context.Context) {
-	for pause := unitsPeriod / 2; wait.Sleep(ctx, pause) == nil; {
+	for pause := watchPeriod / 2; wait.Sleep(ctx, pause) == nil; {
 		epoch := e.view.get().Elected.Epoch
-		if pause = unitsPeriod; e.db.cached().Running != cluster.Yes {
+		if pause = watchPeriod; e.db.cached().Running != cluster.Yes {
 			continue
 		}
 		try, cancel := context.WithTimeout(ctx, actionTimeout)

@@ -8,6 +8,9 @@ import (
 const (
 	// tick is how often the driver observes when nothing wakes it.
 	tick = 500 * time.Millisecond
+	// watchPeriod is how often watchFaults observes, and watchCompatibility looks for PostgreSQL. It
+	// differs from tick, so that the simulator's order never depends on chance.
+	watchPeriod = tick - 13*time.Millisecond - time.Nanosecond
 	// walPoll is how often a WAL position is polled while writes wait for it.
 	walPoll = 2 * time.Millisecond
 	// retryAfter is the pause before a failed election, promotion or request is repeated.
