@@ -97,7 +97,7 @@ func (r *checkRunner) appLoop(ctx context.Context, c *appCheck) {
 // unitStarted returns when a unit started and its restarts, or the last values if the unit manager
 // does not answer.
 func (r *checkRunner) unitStarted(ctx context.Context, unit string, last time.Time, lastRestarts int) (time.Time, int) {
-	ctx, cancel := context.WithTimeout(ctx, postTimeout)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	started, restarts, err := r.Application.Started(ctx, unit)
 	if err != nil {
@@ -167,7 +167,7 @@ func (r *checkRunner) watchPrograms(ctx context.Context) {
 	for ctx.Err() == nil {
 		programs := map[string]string{}
 		for _, unit := range r.Leader {
-			try, cancel := context.WithTimeout(ctx, postTimeout)
+			try, cancel := context.WithTimeout(ctx, callTimeout)
 			sum, err := r.Application.Program(try, unit)
 			cancel()
 			if err != nil {

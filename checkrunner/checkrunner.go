@@ -234,7 +234,7 @@ func (r *checkRunner) register(ctx context.Context, tried chan struct{}) {
 		for name := range r.checks {
 			ttls[name] = r.ttl(name)
 		}
-		call, cancel := context.WithTimeout(ctx, postTimeout)
+		call, cancel := context.WithTimeout(ctx, callTimeout)
 		err := r.Poster.Register(call, ttls)
 		cancel()
 		r.outages.report(ctx, "register", err)
@@ -263,7 +263,7 @@ func (r *checkRunner) watchSync(ctx context.Context) {
 			every = syncCheckSoon
 		}
 		_ = wait.Sleep(ctx, every)
-		call, cancel := context.WithTimeout(ctx, postTimeout)
+		call, cancel := context.WithTimeout(ctx, callTimeout)
 		inSync, err := r.Poster.ChecksInSync(call)
 		cancel()
 		wasOutOfSync := outOfSync

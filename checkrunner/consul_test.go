@@ -58,7 +58,7 @@ func TestStalledAgentGetsNoRegistration(t *testing.T) {
 	withCheckRunner(t, asIs, func(b *fixture) {
 		advance(10 * time.Second)
 		b.agent.stallFor(9 * time.Second)
-		advance(postTimeout + repostSoon)
+		advance(callTimeout + repostSoon)
 		if n := len(b.agent.registered); n != 1 {
 			t.Errorf("registered %d times, want once", n)
 		}

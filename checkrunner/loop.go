@@ -16,7 +16,7 @@ const (
 	retrySoon      = 100 * time.Millisecond // first retry of the idle database connection
 	stableAfter    = time.Second            // a connection that lasts this long resets the back-off
 	measureTimeout = time.Second            // for one measurement, before check_ttl_multiplier
-	postTimeout    = 2 * time.Second        // for one call to the local agent
+	callTimeout    = 2 * time.Second        // for one call to Consul or the unit manager
 	syncCheckEvery = 5 * time.Second        // between comparisons with Consul's servers
 	syncCheckSoon  = time.Second            // the same, after a difference
 	probeSoon      = 150 * time.Millisecond // between measurements while a check does not pass
@@ -98,13 +98,13 @@ func (r *checkRunner) step(ctx context.Context, c *check) decision {
 	return d
 }
 
-var errSlowAgent = errors.New("no answer to a post within " + postTimeout.String())
+var errSlowAgent = errors.New("no answer to a post within " + callTimeout.String())
 
-// post sends a result once the agent has answered the previous one. It waits for postTimeout at
+// post sends a result once the agent has answered the previous one. It waits for callTimeout at
 // most, and the request then continues. An agent without a leader takes seconds for each post, and
 // keeps one whose client has left. Those would fill its connections, and apply old results late.
 func (r *checkRunner) post(ctx context.Context, c *check, d decision) error {
-	limit, cancel := context.WithTimeout(ctx, postTimeout)
+	limit, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	select {
 	case c.posting <- struct{}{}:
