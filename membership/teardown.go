@@ -323,7 +323,7 @@ func sweep(h *node.Host) error {
 		l.ConfigRevisions(), l.ConfigHelper(),
 		l.Jobs(), l.JobRunnerSocket(), l.Vitals(), l.MonitorSocket(), l.BootWaitOver(), l.BootID(),
 		l.Verdict(), l.Files(), l.FileSyncSocket(), l.Storage(), l.Services(), // the helper's socket is systemd's
-		l.Lease(), deadman.Switch(l.Lease()).Spare(), l.Fence(),
+		l.Deadman(), deadman.Switch(l.Deadman()).Spare(), l.Fence(),
 	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("delete %s: %w", old, err)

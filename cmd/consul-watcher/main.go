@@ -88,7 +88,7 @@ func guard(signaled context.Context, l config.Layout, log *slog.Logger) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(signaled))
 	defer cancel()
 	watching, stopWatching := context.WithCancel(ctx)
-	s := deadman.Switch(l.Lease())
+	s := deadman.Switch(l.Deadman())
 	go func() {
 		defer stopWatching()
 		<-signaled.Done()

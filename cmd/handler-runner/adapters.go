@@ -143,7 +143,7 @@ func (a *adapters) announcer(h *handlerrunner.Handler) *announcer {
 // changes at the same moments.
 func (a *adapters) setDeadman(until time.Time) {
 	a.address.wake()
-	s := deadman.Switch(a.host.Layout.Lease())
+	s := deadman.Switch(a.host.Layout.Deadman())
 	var err error
 	if until.IsZero() {
 		err = s.Disarm()

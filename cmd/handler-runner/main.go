@@ -24,7 +24,7 @@ func run(ctx context.Context, host *node.Host) error {
 	if err := host.SaveFence(); err != nil { // before the dead man's switch is armed
 		host.Log.Error("units to fence not saved; consul-watcher may fail to fence this node", "error", err)
 	}
-	if err := deadman.Switch(host.Layout.Lease()).Reserve(); err != nil {
+	if err := deadman.Switch(host.Layout.Deadman()).Reserve(); err != nil {
 		host.Log.Error("no file for the dead man's switch; consul-watcher may fail to fence this node", "error", err)
 	}
 	a, err := open(host)

@@ -67,9 +67,8 @@ func (l Layout) CheckCommands(user string) string {
 // because systemd follows links when it sets the socket's owner.
 func (l Layout) systemdSocket(name string) string { return filepath.Join(l.Run+"-sockets", name) }
 
-// Lease is the dead man's switch. handler-runner holds it while PostgreSQL may accept clients, and
-// consul-watcher watches it.
-func (l Layout) Lease() string { return filepath.Join(l.Run, "lease") }
+// Deadman is the dead man's switch. handler-runner arms it, and consul-watcher watches it.
+func (l Layout) Deadman() string { return filepath.Join(l.Run, "lease") }
 
 // Fence lists the units that the dead man's switch ends.
 func (l Layout) Fence() string { return filepath.Join(l.Run, "fence.json") }
