@@ -17,6 +17,11 @@ const (
 	MinorityOff      MinorityMode = "off"
 )
 
+// MayServeMinority reports whether a member is allowed to accept writes while it is cut off.
+func (v View) MayServeMinority(name string) bool {
+	return v.Nodes[name].Kind == Manager && MinorityMode(v.Options(name).Get("minority_mode")) == MinorityActive
+}
+
 // HealMode selects which database is kept after a partition: see the option heal.
 type HealMode string
 

@@ -70,8 +70,3 @@ func StrayRemedy(address string) string {
 		"If the host at " + address + " runs, run 'understudy cluster teardown --yes' there. " +
 		"Then run 'understudy cluster nodes remove " + address + "' on a manager."
 }
-
-// MayServeMinority reports whether a member is allowed to accept writes while it is cut off.
-func (v View) MayServeMinority(name string) bool {
-	return v.Nodes[name].Kind == Manager && MinorityMode(v.Options(name).Get("minority_mode")) == MinorityActive
-}

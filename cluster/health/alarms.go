@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
@@ -76,15 +75,6 @@ func Sort(alarms []Alarm) {
 		return cmp.Or(b.Severity.Rank()-a.Severity.Rank(), a.Kind.index()-b.Kind.index(), strings.Compare(a.Node, b.Node))
 	})
 }
-
-// Limits beyond which something is wrong.
-const (
-	alarmLag    = 256 << 20
-	maxFilesAge = 30 * time.Second
-	day         = 24 * time.Hour
-	expiresSoon = 30 * day
-	expiresNow  = 7 * day
-)
 
 // Alarms returns what is wrong now, the worst first. Keys are unique.
 func Alarms(s Snapshot) []Alarm {
@@ -290,6 +280,9 @@ func (j *judge) backups() {
 			"%s", report.DrillProblem).addCauses("drill")
 	}
 }
+
+// alarmLag is how many bytes of WAL a standby may be behind without an alarm.
+const alarmLag = 256 << 20
 
 func (j *judge) database(n Node) {
 	r, details := n.Report, "See 'understudy cluster nodes get "+n.Name+"'."

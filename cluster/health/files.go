@@ -4,9 +4,13 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 )
+
+// maxFilesAge is how long a node may lack a change without an alarm.
+const maxFilesAge = 30 * time.Second
 
 func (j *judge) files(n Node) {
 	const remedy = "See 'understudy files status'."

@@ -126,6 +126,12 @@ func (j *judge) certificates(n Node) {
 
 const rotateCA = "Run 'understudy certs rotate --ca' on a manager."
 
+const (
+	day         = 24 * time.Hour
+	expiresSoon = 30 * day // with less time left, a certificate raises a warning
+	expiresNow  = 7 * day  // with less, the alarm is critical
+)
+
 func (j *judge) expiry(node, what string, at time.Time, remedy string) {
 	left, severity := at.Sub(j.At), Warning
 	if left < expiresNow {
