@@ -71,7 +71,7 @@ func Run(opts Options) error {
 	signal.Notify(shutdown, Shutdown)
 	signal.Notify(end, PowerCut)
 
-	self, err := stat(os.Getpid())
+	self, err := Stat(os.Getpid())
 	if err != nil {
 		return err
 	}

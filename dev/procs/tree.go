@@ -71,17 +71,18 @@ type Process struct {
 
 // Alive reports whether the process has not exited.
 func (p Process) Alive() bool {
-	s, err := stat(p.PID)
+	s, err := Stat(p.PID)
 	return err == nil && s.Starttime == p.Started && s.State != "Z"
 }
 
 // Frozen reports whether SIGSTOP has stopped the process.
 func (p Process) Frozen() bool {
-	s, err := stat(p.PID)
+	s, err := Stat(p.PID)
 	return err == nil && s.State == "T"
 }
 
-func stat(pid int) (procfs.ProcStat, error) {
+// Stat returns the state and the resource usage of a process.
+func Stat(pid int) (procfs.ProcStat, error) {
 	p, err := procfs.NewProc(pid)
 	if err != nil {
 		return procfs.ProcStat{}, err

@@ -7,7 +7,6 @@ import (
 	"github.com/understudy-ha/understudy/dev"
 	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/drill/probe"
-	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // meterOutage measures the cluster's CPU time from now until a node other than active acknowledges
@@ -41,7 +40,7 @@ func nodeTimes(info dev.Info) map[string]time.Duration {
 	processes := procs.Snapshot()
 	for _, n := range info.Nodes {
 		for _, pid := range processes.Tree(n.Pids["init"]) {
-			stat, _ := rig.ProcessStat(pid) // zero if it has exited
+			stat, _ := procs.Stat(pid) // zero if it has exited
 			times[n.Name] += time.Duration(int(stat.UTime+stat.STime)+stat.CUTime+stat.CSTime) * tick
 		}
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/prometheus/procfs"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/internal/wait"
-	"github.com/understudy-ha/understudy/test/rig"
 )
 
 // Idle is the cost of the daemons in an idle cluster.
@@ -100,7 +100,7 @@ func daemonStats(info dev.Info) (stats map[int]procfs.ProcStat, err error) {
 			if !ok {
 				return nil, fmt.Errorf("%s does not run on %s", name, n.Name)
 			}
-			if stats[pid], err = rig.ProcessStat(pid); err != nil {
+			if stats[pid], err = procs.Stat(pid); err != nil {
 				return nil, fmt.Errorf("measure %s on %s: %w", name, n.Name, err)
 			}
 		}

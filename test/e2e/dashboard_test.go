@@ -19,6 +19,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/test/rig"
 )
 
@@ -255,7 +256,7 @@ func (w watched) logCostOfPages(t *testing.T, node string) {
 		go io.Copy(io.Discard, response.Body)
 	}
 	pid := w.node(t, node).Pids["monitor"]
-	began, before := time.Now(), valueOf(rig.ProcessStat(pid))(t).CPUTime()
+	began, before := time.Now(), valueOf(procs.Stat(pid))(t).CPUTime()
 	time.Sleep(*pagesOpen)
-	t.Logf("with 50 open pages, the monitor uses %.1f%% of a core", 100*(valueOf(rig.ProcessStat(pid))(t).CPUTime()-before)/time.Since(began).Seconds())
+	t.Logf("with 50 open pages, the monitor uses %.1f%% of a core", 100*(valueOf(procs.Stat(pid))(t).CPUTime()-before)/time.Since(began).Seconds())
 }

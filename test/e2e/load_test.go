@@ -17,8 +17,8 @@ import (
 	"github.com/prometheus/procfs"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/internal/wait"
-	"github.com/understudy-ha/understudy/test/rig"
 )
 
 const (
@@ -174,7 +174,7 @@ func pollURL(ctx context.Context, t *testing.T, who, from string, conf *tls.Conf
 
 func processorTime(t *testing.T, pid int) time.Duration {
 	t.Helper()
-	stat, err := rig.ProcessStat(pid)
+	stat, err := procs.Stat(pid)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/dev"
+	"github.com/understudy-ha/understudy/dev/procs"
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/test/programs"
 	"github.com/understudy-ha/understudy/test/rig"
@@ -235,7 +236,7 @@ var (
 )
 
 func alive(pid int) bool {
-	stat, err := rig.ProcessStat(pid)
+	stat, err := procs.Stat(pid)
 	return err == nil && stat.State != "Z"
 }
 

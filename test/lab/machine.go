@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/understudy-ha/understudy/test/rig"
+	"github.com/understudy-ha/understudy/dev/procs"
 )
 
 // ErrOff means that the machine is not running.
@@ -153,7 +153,7 @@ func (m *Machine) up(ctx context.Context) error {
 		return err
 	}
 	// Until it executes systemd, the child is still nspawn.
-	stat, err := rig.ProcessStat(leader)
+	stat, err := procs.Stat(leader)
 	if err != nil || stat.Comm != "systemd" {
 		return fmt.Errorf("process %d is %q: %w", leader, stat.Comm, errors.Join(err, ErrOff))
 	}
