@@ -36,6 +36,7 @@ var refusals = []int{http.StatusBadRequest, http.StatusForbidden, http.StatusNot
 
 func newTransport() *http.Transport {
 	t := http.DefaultTransport.(*http.Transport).Clone()
+	t.DisableKeepAlives = true // with HTTP/2, each retry would use the same dead connection
 	t.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 		defer cancel()
