@@ -115,7 +115,10 @@ func (m mailer) client() (*mail.Client, error) {
 		if err != nil {
 			return nil, err
 		}
-		options = append(options, mail.WithSMTPAuth(mail.SMTPAuthAutoDiscover), mail.WithUsername(m.User), mail.WithPassword(password))
+		// The library tries only one mechanism. A server may offer others for which it lacks the
+		// password, so prefer these two. A password always travels over TLS.
+		auth := mail.WithOpportunisticSMTPAuth(mail.SMTPAuthPlain, mail.SMTPAuthLogin)
+		options = append(options, auth, mail.WithUsername(m.User), mail.WithPassword(password))
 	}
 	return mail.NewClient(host, options...)
 }

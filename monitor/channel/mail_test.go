@@ -28,9 +28,13 @@ type mailbox struct {
 	to       string
 }
 
-func (*mailbox) AuthMechanisms() []string { return []string{sasl.Plain} }
+func (*mailbox) AuthMechanisms() []string { return []string{"CRAM-MD5", "NTLM", sasl.Plain} }
 
-func (m *mailbox) Auth(string) (sasl.Server, error) {
+// Auth fails for all but PLAIN, as on a server that has only a hash of the password.
+func (m *mailbox) Auth(mechanism string) (sasl.Server, error) {
+	if mechanism != sasl.Plain {
+		return nil, smtp.ErrAuthFailed
+	}
 	return sasl.NewPlainServer(func(_, user, password string) error {
 		if m.signedIn = user == "ha" && password == "s3cret"; !m.signedIn {
 			return errors.New("wrong password")
