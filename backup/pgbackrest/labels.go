@@ -4,8 +4,10 @@ import (
 	"context"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 
+	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
@@ -22,6 +24,7 @@ var (
 	backupEntry  = regexp.MustCompile(`(?m)^` + anyLabel + `$`)
 	historyEntry = regexp.MustCompile(`(?m)^\d{4}/` + anyLabel + `\.manifest\.gz$`)
 	refusedLabel = regexp.MustCompile(`'` + anyLabel + `' is not later than latest backup label '` + anyLabel + `'`)
+	failedWrite  = regexp.MustCompile(`unable to (?:write|sync file|close file) '[^']*/` + backupDir + `/` + anyLabel + `/`)
 )
 
 // trimHistory removes the entries of backup.history that sort after every existing backup. No
@@ -51,6 +54,20 @@ func (r *Repository) trimHistory(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// removeIncomplete removes the backup that pgBackRest has failed to write, if failure names one. It
+// may have filled the repository. It removes no other, because that may be another node's.
+func (r *Repository) removeIncomplete(ctx context.Context, failure error) error {
+	m := failedWrite.FindStringSubmatch(failure.Error())
+	if m == nil {
+		return nil
+	}
+	info, err := r.Info(ctx)
+	if err != nil || slices.ContainsFunc(info.Backups, func(b backups.BaseBackup) bool { return b.ID == m[1] }) {
+		return err
+	}
+	return r.write(ctx, command.Op{Label: "remove the incomplete backup", Argv: []string{"repo-rm", "--recurse", backupDir + "/" + m[1]}})
 }
 
 // explainLabel names the backup to delete if pgBackRest has refused a label. It returns other

@@ -211,7 +211,7 @@ func (r *Repository) Backup(ctx context.Context, full bool, node string, primary
 		err = r.write(ctx, op)
 	}
 	if err != nil {
-		return explainLabel(err)
+		return errors.Join(explainLabel(err), r.removeIncomplete(ctx, err))
 	}
 	return nil
 }
