@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/wneessen/go-mail"
@@ -99,7 +100,8 @@ func transfer(ctx context.Context, client *mail.Client, letter *mail.Msg, messag
 }
 
 func (m mailer) client() (*mail.Client, error) {
-	host, port, _ := net.SplitHostPort(m.Server) // config has checked it
+	_, port, _ := net.SplitHostPort(m.Server)      // config has checked it
+	host := strings.TrimSuffix(m.Server, ":"+port) // the library adds no brackets to an IPv6 address
 	number, _ := strconv.Atoi(port)
 	options := []mail.Option{mail.WithPort(number), mail.WithTimeout(answerTimeout), mail.WithoutRset()}
 	switch m.TLS {

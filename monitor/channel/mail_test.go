@@ -176,3 +176,15 @@ func TestAcceptedMailCountsAsSentIfTheServerHangsUp(t *testing.T) {
 		t.Errorf("%d mails arrived, want 2: %v", len(got), err)
 	}
 }
+
+func TestMailServerKeepsItsAddress(t *testing.T) {
+	for _, server := range []string{"smtp.example.org:587", "[2001:db8::25]:25"} {
+		client, err := mailer{Server: server}.client()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := client.ServerAddr(); got != server {
+			t.Errorf("the client dials %s, want %s", got, server)
+		}
+	}
+}
