@@ -84,7 +84,19 @@ func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after wal.
 	if err != nil {
 		return election.LastWrite{}, err
 	}
-	return handler.LastWrite(ctx, after)
+	w, err := handler.LastWrite(ctx, after)
+	if err != nil {
+		return w, err
+	}
+	p.h.w.mu.Lock()
+	to := p.h.w.hosts[node.Name]
+	delay := to.lastWriteTransit
+	to.lastWriteTransit = 0
+	p.h.w.mu.Unlock()
+	if delay > 0 {
+		err = wait.Sleep(ctx, delay)
+	}
+	return w, err
 }
 
 func (p *fakePG) LastCommit(ctx context.Context, after wal.LSN) (election.LastWrite, error) {

@@ -19,6 +19,10 @@ var ErrClaimRefused = errors.New("the majority's database is kept")
 // lastWriteTimeout bounds the search for the last commit in the WAL.
 const lastWriteTimeout = 20 * time.Second
 
+// maxTransit is how long an answer about the last write may be in transit. That time counts up to
+// twice as a difference between the clocks.
+const maxTransit = election.ClockSkew / 5
+
 // lastWrites finds out when each side of a partition was last written. That decides which database
 // the cluster keeps.
 type lastWrites struct {
@@ -108,12 +112,15 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []ele
 }
 
 // fetch returns the last write that belongs to an answer. An unknown last write may give up the
-// minority's database, so it waits for a PostgreSQL that restarts.
+// minority's database, so it waits for a PostgreSQL that restarts. So may an answer that was long
+// in transit, so it asks again.
 func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a election.Answer, fork wal.LSN) (*election.LastWrite, error) {
 	end := time.Now().Add(election.ShortWait)
 	w, err := l.of(ctx, node, fork)
-	for err != nil && time.Now().Before(end) && wait.Sleep(ctx, retryAfter) == nil {
-		w, err = l.of(ctx, node, fork)
+	for (err != nil || w.ClockError > maxTransit) && time.Now().Before(end) && wait.Sleep(ctx, retryAfter) == nil {
+		if again, failed := l.of(ctx, node, fork); failed == nil || err != nil {
+			w, err = again, failed
+		}
 	}
 	switch {
 	case err != nil:

@@ -50,6 +50,34 @@ func TestLastWritesGiveUp(t *testing.T) {
 	})
 }
 
+// stalledMinority answer at once, but their first answer is 3 s in transit.
+type stalledMinority struct {
+	MinorityPeers
+	asked bool
+}
+
+func (m *stalledMinority) LastWrite(context.Context, cluster.Node, wal.LSN) (election.LastWrite, error) {
+	w := election.LastWrite{At: noon, Clock: time.Now(), ServedBy: "b"}
+	if !m.asked {
+		m.asked = true
+		<-time.After(3 * time.Second)
+	}
+	return w, nil
+}
+
+// One late answer must not look like a difference between the clocks. It would decide the heal.
+func TestLastWriteIsAskedAgainIfLate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHandler(t, Options{Node: "a", MinorityPeers: &stalledMinority{}})
+		answers := []election.Answer{{Node: "b", Partition: &cluster.Partition{Active: "b"}}}
+		h.lastWrites.addTo(t.Context(), cluster.View{}, answers)
+		own := election.Answer{Node: "a", LastWrite: &election.LastWrite{At: noon.Add(-time.Hour), Clock: time.Now()}}
+		if wins, why := election.MinorityWins("most-recent", own, answers[0]); !wins {
+			t.Errorf("the minority loses: %s", why)
+		}
+	})
+}
+
 // noonCommit has a commit from noon, and its clock still shows noon.
 type noonCommit struct{ Postgres }
 

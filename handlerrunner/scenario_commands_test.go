@@ -402,9 +402,10 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 		h.noLastWriteUntil = time.Now().Add(d)
 		return err
 	},
-	"slow-last-write": setDuration(func(h *host) *time.Duration { return &h.lastWriteTakes }),
-	"checkpoints":     setDuration(func(h *host) *time.Duration { return &h.pg.checkpoints }),
-	"verdict":         func(_ *world, h *host, args []string) error { h.verdict = cluster.Verdict(args[0]); return nil },
+	"slow-last-write":  setDuration(func(h *host) *time.Duration { return &h.lastWriteTakes }),
+	"stall-last-write": setDuration(func(h *host) *time.Duration { return &h.lastWriteTransit }),
+	"checkpoints":      setDuration(func(h *host) *time.Duration { return &h.pg.checkpoints }),
+	"verdict":          func(_ *world, h *host, args []string) error { h.verdict = cluster.Verdict(args[0]); return nil },
 	// Consul learns late of a failed check that passes again.
 	"report-late": func(w *world, h *host, _ []string) error { w.reg.reportLate(h); return nil },
 	// The agent was frozen, and considers the checks expired until their next update.

@@ -99,6 +99,7 @@ type host struct {
 	leaderUnitHangs  bool          // it ends only when it is killed
 	noLastWriteUntil time.Time     // until then its PostgreSQL cannot report its last commit
 	lastWriteTakes   time.Duration // to search its WAL for that commit
+	lastWriteTransit time.Duration // its next answer about that is so long in transit
 
 	check      atomic.Pointer[fakeCheck]
 	masked     atomic.Bool // its leader unit
