@@ -13,38 +13,44 @@ import (
 
 // checkListener fails if another user listens on the server's port. Any local user can take that
 // port while the server restarts, and PostgreSQL then only logs a warning. A failure ends the
-// lease, so an unknown owner passes.
-func (m *Monitor) checkListener() error {
+// lease, so an unknown owner passes. It reports whether clients wait for the server to accept them.
+func (m *Monitor) checkListener() (busy bool, err error) {
 	at, err := netip.ParseAddrPort(m.hostPort())
 	if err != nil {
-		return nil
+		return false, nil
 	}
 	tables := []string{"tcp6"} // a socket for IPv6 can have a mapped IPv4 address
 	if at.Addr().Is4() {
 		tables = []string{"tcp", "tcp6"}
 	}
 	for _, table := range tables {
-		switch uid, found := listenerUID("/proc/self/net/"+table, at); {
-		case found && uid != m.data.user.UID:
-			return fmt.Errorf("another user (UID %d) listens on %s; stop that program", uid, at)
+		switch l, found := findListener("/proc/self/net/"+table, at); {
+		case found && l.uid != m.data.user.UID:
+			return false, fmt.Errorf("another user (UID %d) listens on %s; stop that program", l.uid, at)
 		case found:
-			return nil
+			return l.busy, nil
 		}
 	}
-	return nil
+	return false, nil
+}
+
+// listener describes a listening socket.
+type listener struct {
+	uid  int
+	busy bool // its queue has connections that were not accepted yet
 }
 
 // maxListeners bounds the search. Any local user can add listeners, and must not make the check
 // late.
 const maxListeners = 1000
 
-// listenerUID returns the owner of the socket in a table of /proc that listens on an address. No
-// other socket can then listen there. procfs would also read all connections, which follow.
-func listenerUID(table string, at netip.AddrPort) (uid int, found bool) {
-	const local, state, owner, listening = 1, 3, 7, "0A"
+// findListener returns the socket in a table of /proc that listens on an address. No other socket
+// can then listen there. procfs would also read all connections, which follow.
+func findListener(table string, at netip.AddrPort) (l listener, found bool) {
+	const local, state, queues, owner, listening = 1, 3, 4, 7, "0A"
 	f, err := os.Open(table)
 	if err != nil {
-		return 0, false
+		return l, false
 	}
 	defer f.Close()
 	lines := bufio.NewScanner(f)
@@ -59,10 +65,11 @@ func listenerUID(table string, at netip.AddrPort) (uid int, found bool) {
 		ip := procAddress(address)
 		if hasPort && (ip == at.Addr() || ip.IsUnspecified() && ip.Is4() == at.Addr().Is4()) {
 			uid, err := strconv.Atoi(fields[owner])
-			return uid, err == nil
+			_, waiting, _ := strings.Cut(fields[queues], ":")
+			return listener{uid, strings.Trim(waiting, "0") != ""}, err == nil
 		}
 	}
-	return 0, false
+	return l, false
 }
 
 // procAddress parses an address that /proc prints as words of 32 bits. It is zero if invalid.

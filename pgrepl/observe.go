@@ -206,13 +206,19 @@ func lsnOrZero(text string) wal.LSN {
 
 // Ping opens and closes a TCP connection to the server's port on the node's address. It also fails
 // if another user has that port.
+//
+// It passes without a connection while clients wait in the port's queue. The kernel drops attempts
+// while that queue is full, and load must not cause a failover. Query notices a hung postmaster.
 func (m *Monitor) Ping(ctx context.Context) error {
+	if busy, err := m.checkListener(); busy || err != nil {
+		return err
+	}
 	var d net.Dialer
 	c, err := d.DialContext(ctx, "tcp", m.hostPort())
 	if err != nil {
 		return fmt.Errorf("connect to the port of postgresql: %w", err)
 	}
-	return errors.Join(c.Close(), m.checkListener())
+	return c.Close()
 }
 
 // Query checks that the server answers an empty select, and that it has admitted a new session
