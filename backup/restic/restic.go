@@ -2,7 +2,8 @@
 // user, so that one user owns the whole repository. Capabilities give it access to the
 // application's files.
 //
-// This file runs restic. The commands are in write.go, read.go and restore.go.
+// This file runs restic. The commands are in write.go, read.go and restore.go. cache.go limits
+// its cache.
 package restic
 
 import (
@@ -12,7 +13,6 @@ import (
 	"io/fs"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -34,24 +34,6 @@ type Repository struct {
 	Env      []string // credentials
 	CAFile   string   // for S3; empty means the host's CAs
 	CacheDir string   // for temporary files, and for the cache of S3
-}
-
-// usesCache is false for a directory. By a link in it, PostgreSQL's user could make restic copy any
-// file into the cache, which that user owns.
-func (r *Repository) usesCache() bool { return strings.HasPrefix(r.Location, "s3:") }
-
-// PrepareCacheDir creates CacheDir, and deletes a cache that is out of use. It ignores errors,
-// because restic works without the directory.
-func (r *Repository) PrepareCacheDir() {
-	if os.MkdirAll(r.CacheDir, 0o700) != nil || r.User.Own(r.CacheDir) != nil || r.usesCache() {
-		return
-	}
-	entries, _ := os.ReadDir(r.CacheDir)
-	for _, e := range entries {
-		if e.IsDir() { // a file may be a pack of a running restic
-			_ = os.RemoveAll(filepath.Join(r.CacheDir, e.Name()))
-		}
-	}
 }
 
 // ErrEmpty means that the repository does not exist yet, or is not mounted.
@@ -100,7 +82,7 @@ func (r *Repository) run(ctx context.Context, op command.Op) (string, error) {
 	}
 	// With a capability, other processes of the same user cannot read its memory or its open files.
 	op.Capabilities = append(op.Capabilities, unix.CAP_DAC_READ_SEARCH)
-	out, err := r.User.Run(ctx, op)
+	out, err := r.runWithLimitedCache(ctx, op)
 	var failed *command.Error
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
