@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"net/http/httptrace"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -105,9 +106,15 @@ func (c *Client) roundTrip(req *http.Request) (*http.Response, error) {
 
 type expectedKey struct{}
 
-// expect makes a member client accept only the key of n on new connections.
+// expect makes a member client accept only the key of n. It closes a kept connection with another
+// key, which may lead to a removed node that had the same address. The transport then dials again.
 func expect(ctx context.Context, n cluster.Node) context.Context {
-	return context.WithValue(ctx, expectedKey{}, n)
+	ctx = context.WithValue(ctx, expectedKey{}, n)
+	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(got httptrace.GotConnInfo) {
+		if conn, ok := got.Conn.(*tls.Conn); ok && got.Reused && checkKey(ctx, conn.ConnectionState()) != nil {
+			conn.NetConn().Close()
+		}
+	}})
 }
 
 func expected(ctx context.Context) cluster.Node {

@@ -97,6 +97,19 @@ func TestStolenCAKeyMakesNoMember(t *testing.T) {
 	})
 }
 
+// A member was removed, and another one has joined at its address. The former one still answers on
+// the connection that the client has kept.
+func TestARemovedNodeGetsNoRequestForItsSuccessor(t *testing.T) {
+	s := serve(t, active(), admitter{})
+	client := clientOf(t, s.dirs["n2"])
+	must(t, client.Ping(t.Context(), s.self))
+	successor := s.self
+	successor.Key = cluster.KeyID([]byte("another key"))
+	if err := client.Force(t.Context(), successor); !errors.Is(err, api.ErrWrongKey) || s.node.forced > 0 {
+		t.Errorf("got %v and %d requests, want ErrWrongKey and none", err, s.node.forced)
+	}
+}
+
 // replaceCA gives n1 and n2 certificates of a new CA, and makes them trust only that one.
 func (s *service) replaceCA(t *testing.T) {
 	t.Helper()
