@@ -259,7 +259,7 @@ func (p Point) replay(
 		err = p.lacksWAL(gap)
 	}
 	if err == nil && got.OutOfWAL {
-		err = p.checkLastSegment(ctx, p.Branch.SegmentAt(got.End, archive[0].Size), dir, got.LastCommit)
+		err = p.checkLastSegment(ctx, p.Branch.SegmentAt(got.End, archive[0].Size), scratch, got.LastCommit)
 	}
 	if err != nil {
 		scratch.Close()
@@ -271,12 +271,16 @@ func (p Point) replay(
 
 // checkLastSegment is for a recovery that has run out of WAL in segment s. PostgreSQL takes a
 // damaged record for the end of the WAL, so commits from before the point's time may follow.
-func (p Point) checkLastSegment(ctx context.Context, s backups.Segment, dir string, lastCommit time.Time) error {
+func (p Point) checkLastSegment(ctx context.Context, s backups.Segment, scratch *pgrepl.Scratch, lastCommit time.Time) error {
 	reached := slices.MaxFunc([]time.Time{lastCommit, p.Base.Ended}, time.Time.Compare)
 	if !reached.Before(p.At) {
 		return nil
 	}
-	damaged, err := p.repo.Database.IsDamaged(ctx, p.Database, s, dir)
+	var damaged bool
+	err := scratch.WatchSpace(ctx, func(ctx context.Context) (err error) { // a planted file may have any size
+		damaged, err = p.repo.Database.IsDamaged(ctx, p.Database, s, scratch.DataDir)
+		return err
+	})
 	if err != nil || !damaged {
 		return err
 	}

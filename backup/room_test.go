@@ -74,3 +74,31 @@ func TestReplayStopsBeforeTheDiskIsFull(t *testing.T) {
 		t.Errorf("got %v, want ErrNoSpace during the replay; replay has begun: %t", err, hasReplayed)
 	}
 }
+
+// Whoever can write to the repository replaces a segment after recovery has read it. Without the
+// suffix .zst, pgBackRest writes all that it decrypts.
+func TestAPlantedSegmentCannotFillTheDisk(t *testing.T) {
+	t.Parallel()
+	disk, ok := smallDisk(t, "310m")
+	if !ok {
+		return
+	}
+	n, ctx := newActiveNode(t, "127.71.4.213"), t.Context()
+	n.backUpTable(t)
+	n.archiveAll(t)
+	p, err := n.repo.Find(ctx, time.Now().Add(time.Hour), nil)
+	must(t, err)
+	scratch, err := p.fetch(ctx, n.pg, filepath.Join(disk, "restored"), func(string) {})
+	must(t, err)
+	defer scratch.Close()
+	_, last, err := p.segments(ctx, scratch)
+	must(t, err)
+	files, err := filepath.Glob(filepath.Join(n.repo.Database.Path, "archive/*/*/*", last.Name()+"-*.zst"))
+	must(t, err)
+	must(t, os.Truncate(files[0], 1<<30))
+	must(t, os.Rename(files[0], strings.TrimSuffix(files[0], ".zst")))
+
+	if err := p.checkLastSegment(ctx, last, scratch, time.Time{}); !errors.Is(err, pgrepl.ErrNoSpace) {
+		t.Errorf("got %v, want ErrNoSpace before the disk is full", err)
+	}
+}
