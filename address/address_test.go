@@ -188,6 +188,26 @@ func TestLinkWithoutCarrier(t *testing.T) {
 	})
 }
 
+// The kernel lists lo first. A standby does not probe, so a wrong choice shows only at a failover.
+func TestSingleAddressOnAnotherInterfaceIsPassedOver(t *testing.T) {
+	onBothFamilies(t, func(t *testing.T, a, _ *host) {
+		a.ip("address add " + a.address.Addr().Next().String() + " dev lo")
+		a.claim(longLease, true)
+		eventually(t, "the client reaches a", func() bool { return greeting(a.address.Addr()) == "a" })
+	})
+}
+
+// The kernel lists the newest IPv6 address first, and keeps one that it has found on another host.
+func TestDuplicateOwnAddressIsPassedOver(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t, "fd00:%d::%%d/64")
+	a := n.addHost("a", 1)
+	a.ip("address add " + fmt.Sprintf(n.format, 9) + " dev eth0") // the client's
+	eventually(t, "a finds the duplicate", func() bool { return strings.Contains(a.ip("address show"), "dadfailed") })
+	a.claim(longLease, true)
+	eventually(t, "the client reaches a", func() bool { return greeting(a.address.Addr()) == "a" })
+}
+
 func TestAddressInAnotherNetworkIsRefused(t *testing.T) {
 	err := Check(t.Context(), netip.MustParsePrefix("192.0.2.100/24"), false)
 	if err == nil || !strings.Contains(err.Error(), "no interface in the network 192.0.2.0/24") {

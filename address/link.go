@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -150,14 +151,18 @@ func findInterface(p netip.Prefix) (networkInterface, error) {
 		}
 		nic.index, nic.held = a.LinkIndex, true
 	}
-	for _, a := range list {
-		if ip := addrOf(a.IP); ip != nic.address && p.Contains(ip) && (!nic.held || a.LinkIndex == nic.index) {
-			nic.index, nic.own = a.LinkIndex, ip
-			return nic, nic.checkCarrier()
-		}
+	list = slices.DeleteFunc(list, func(a netlink.Addr) bool {
+		ip, isDuplicate := addrOf(a.IP), a.Flags&unix.IFA_F_DADFAILED != 0 // no socket can use a duplicate
+		return ip == nic.address || !p.Contains(ip) || isDuplicate || nic.held && a.LinkIndex != nic.index
+	})
+	if len(list) == 0 {
+		return nic, fmt.Errorf("this host has no interface in the network %s; "+
+			"choose an address in one of its networks, or set address_command", p.Masked())
 	}
-	return nic, fmt.Errorf("this host has no interface in the network %s; "+
-		"choose an address in one of its networks, or set address_command", p.Masked())
+	// An address without that network, such as a /32 on lo, is the last choice. DHCPv6 assigns those.
+	own := list[max(0, slices.IndexFunc(list, func(a netlink.Addr) bool { return a.Contains(nic.address.AsSlice()) }))]
+	nic.index, nic.own = own.LinkIndex, addrOf(own.IP)
+	return nic, nic.checkCarrier()
 }
 
 // checkCarrier returns an error if the link is down. The kernel keeps the addresses of such a link.
