@@ -62,6 +62,8 @@ func (r AddressReport) Lacks(other AddressReport) string {
 		return fmt.Sprintf("its understudy.yaml lacks 'address: %s'", other.Address)
 	case r.ByCommand == No && other.ByCommand == Yes:
 		return "its address-keeper runs without address_command"
+	case other.Held:
+		return r.Problem
 	}
 	return ""
 }

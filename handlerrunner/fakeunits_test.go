@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -180,7 +181,12 @@ func (u *fakeUnits) Owns(_ context.Context, _ string, pid int) (cluster.Tri, err
 	return cluster.TriOf(pid == unitPID), nil
 }
 
-// setAddress gives the host the cluster's address in its understudy.yaml.
-func (h *host) setAddress(byCommand bool) {
-	h.address = cluster.AddressReport{Address: "10.0.0.50", ByCommand: cluster.TriOf(byCommand)}
+// setAddress gives the host the cluster's address in its understudy.yaml. The words "command",
+// "held" and "no-carrier" describe its address-keeper.
+func (h *host) setAddress(words []string) {
+	h.address = cluster.AddressReport{Address: "10.0.0.50", Held: slices.Contains(words, "held"),
+		ByCommand: cluster.TriOf(slices.Contains(words, "command"))}
+	if slices.Contains(words, "no-carrier") {
+		h.address.Problem = "the interface eth0 has no carrier"
+	}
 }

@@ -258,7 +258,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"hang-leader-unit": func(_ *world, h *host, _ []string) error { h.leaderUnitHangs = true; return nil },
 	"stall-driver":     func(_ *world, h *host, _ []string) error { h.stalled.Store(true); return nil },
 	"other-libc":       func(_ *world, h *host, _ []string) error { h.pg.collations = "collations differ"; return nil },
-	"address":          func(_ *world, h *host, args []string) error { h.setAddress(len(args) > 0); return nil },
+	"address":          func(_ *world, h *host, args []string) error { h.setAddress(args); return nil },
 	"replay-takes": func(_ *world, h *host, args []string) error {
 		d, err := time.ParseDuration(args[0])
 		h.pg.lagBy(d)
