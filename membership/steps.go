@@ -169,7 +169,8 @@ func begin(ctx context.Context, h *node.Host, command string, r Request) error {
 		if hadPostgres { // the host is no longer bound to that version
 			h.Config, err = config.Load(h.Layout.Root)
 		}
-		return err
+		// A revision names no cluster, so one from a former cluster could replace this cluster's files.
+		return errors.Join(err, os.RemoveAll(h.Layout.ConfigRevisions()))
 	case rec.Command != command:
 		return fmt.Errorf("an unfinished 'understudy cluster %s' is on this host; repeat that command to finish it", rec.Command)
 	case r.Kind != "" && r.Kind != rec.Node.Kind:
@@ -220,7 +221,6 @@ func forget(ctx context.Context, h *node.Host) error {
 	}
 	for _, old := range []string{
 		h.Layout.Removed(), h.Layout.ConsulData(), h.Layout.OperatorToken(), h.Layout.Handler(), h.Layout.LastView(),
-		h.Layout.ConfigRevisions(),
 	} {
 		if err := os.RemoveAll(old); err != nil {
 			return fmt.Errorf("forget the former cluster: %w", err)

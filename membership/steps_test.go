@@ -3,6 +3,7 @@ package membership
 import (
 	"context"
 	"errors"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -73,6 +74,21 @@ func TestBegin(t *testing.T) {
 			t.Errorf("%s: %+v", name, h.Record)
 		case len(c.record.Done) < 2 && h.Record.Node.Version != node.Version:
 			t.Errorf("%s: still says version %q", name, h.Record.Node.Version)
+		}
+	}
+}
+
+// A host that was wiped by hand can still have them. They would win against a younger cluster's.
+func TestBeginDeletesTheRevisionsOfAFormerCluster(t *testing.T) {
+	for _, done := range [][]string{nil, {"check this host", admissionStep}} {
+		h := host(t)
+		h.Record = node.Record{Command: "join", Node: cluster.Node{Address: "10.0.0.1"}, Done: done}
+		revisions := h.Layout.ConfigRevisions()
+		if err := errors.Join(os.MkdirAll(revisions, 0o700), begin(t.Context(), h, "join", Request{Address: "10.0.0.1"})); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := os.Stat(revisions); (err == nil) != h.Record.HasBegun() {
+			t.Errorf("after the steps %q, the revisions stay: %t", done, err == nil)
 		}
 	}
 }
