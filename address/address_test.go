@@ -335,3 +335,19 @@ func TestCommandTakesTheAddressAgain(t *testing.T) {
 		}
 	}
 }
+
+// With two voters, the active node loses its lease whenever the standby is down.
+func TestCommandTakesAnUncontestedAddressWithoutALease(t *testing.T) {
+	dir := t.TempDir()
+	script, socket := filepath.Join(dir, "move"), filepath.Join(dir, "s")
+	must(t, os.WriteFile(script, []byte("#!/bin/sh\n"), 0o755))
+	k := NewKeeper("10.0.0.100/24", &Command{Path: script, Address: netip.MustParseAddr("10.0.0.100")}, slog.New(slog.DiscardHandler))
+	l, err := net.Listen("unix", socket)
+	must(t, err)
+	go k.Run(t.Context())
+	go func() { _ = k.Serve(t.Context(), l) }()
+	eventually(t, "the address is held", func() bool {
+		report, _ := Send(socket, cluster.AddressClaim{Until: time.Now().Add(longLease), Uncontested: true})
+		return report.Held
+	})
+}

@@ -40,11 +40,12 @@ type Command struct {
 // Hold runs the command with "take", and repeats that for as long as the node has a lease. A late
 // request of the former active node may move the address away, and this node cannot see that. If a
 // repeat fails, the address still counts as held: an outage of the provider's API does not move it.
+// Without a lease, it takes only an uncontested address, and only once.
 func (c *Command) Hold(ctx context.Context, current func() cluster.AddressClaim) (held bool, problem error) {
 	switch claim := current(); {
 	case c.held && (!claim.Lease || time.Now().Before(c.repeatAt)):
 		return true, nil
-	case !claim.Lease:
+	case !claim.Lease && !claim.Uncontested:
 		return false, errNoLease
 	}
 	if err := wait.Sleep(ctx, commandPause-time.Since(c.failedAt)); err != nil {

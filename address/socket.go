@@ -24,7 +24,8 @@ type request struct {
 	Until time.Duration `json:"until"` // since boot; zero: release the address
 	Lease bool          `json:"lease"`
 
-	Overrule []string `json:"overrule,omitempty"`
+	Uncontested bool     `json:"uncontested,omitempty"`
+	Overrule    []string `json:"overrule,omitempty"`
 }
 
 // Serve takes one claim from each connection, in order, and answers with the report. It returns
@@ -60,13 +61,14 @@ func (k *Keeper) answer(conn net.Conn) error {
 	if err != nil {
 		return err
 	}
-	return json.NewEncoder(conn).Encode(k.Claim(cluster.AddressClaim{Until: until, Lease: r.Lease, Overrule: r.Overrule}))
+	claim := cluster.AddressClaim{Until: until, Lease: r.Lease, Uncontested: r.Uncontested, Overrule: r.Overrule}
+	return json.NewEncoder(conn).Encode(k.Claim(claim))
 }
 
 // Send passes a claim to the Keeper that listens on socket, and returns its report. The report does
 // not show the effect of this claim yet.
 func Send(socket string, c cluster.AddressClaim) (report cluster.AddressReport, err error) {
-	r := request{Lease: c.Lease, Overrule: c.Overrule}
+	r := request{Lease: c.Lease, Uncontested: c.Uncontested, Overrule: c.Overrule}
 	if !c.Until.IsZero() {
 		if r.Until, err = deadman.ToBootTime(c.Until); err != nil {
 			return report, err

@@ -13,6 +13,8 @@ type AddressClaim struct {
 	// Lease is false for a node that accepts writes without one. Such a node gives way to any other
 	// host that has the address.
 	Lease bool
+	// Uncontested is true if no other node can have a lease. See View.IsUncontested.
+	Uncontested bool
 	// Overrule has the MAC addresses whose answers may come from a switch's cache. The node takes
 	// the address despite them, unless they announce it too.
 	Overrule []string
@@ -29,8 +31,12 @@ type AddressObservation struct {
 	LeaseUntil time.Time     // the end of the lease for the current epoch, or zero
 	Lifetime   time.Duration // of a lease that has just been renewed
 	// Unfenced is true if the primary stays open without a lease: in a minority, or in a pause.
-	Unfenced bool
+	Unfenced    bool
+	Uncontested bool
 }
+
+// IsUncontested reports whether a node was elected last, and no other can be without its vote.
+func (v View) IsUncontested(name string) bool { return v.Elected.Node == name && len(v.Voters()) <= 2 }
 
 // Claim returns the node's claim. It begins with the lock, so that the address moves while
 // PostgreSQL is promoted. A claim without a lease is as short as a lease, and must be renewed too.
@@ -38,7 +44,7 @@ func (o AddressObservation) Claim() AddressClaim {
 	lease := o.Now.Before(o.LeaseUntil) && (o.State == Promoting || o.State == Active)
 	switch {
 	case o.Unfenced:
-		return AddressClaim{Until: o.Now.Add(o.Lifetime), Lease: lease}
+		return AddressClaim{Until: o.Now.Add(o.Lifetime), Lease: lease, Uncontested: o.Uncontested}
 	case lease:
 		return AddressClaim{Until: o.LeaseUntil, Lease: true}
 	}

@@ -23,6 +23,7 @@ func TestAddressClaim(t *testing.T) {
 		"paused":                 {AddressObservation{State: Active, LeaseUntil: soon, Unfenced: true}, AddressClaim{Until: full, Lease: true}},
 		"paused without a lease": {AddressObservation{State: Paused, Unfenced: true}, AddressClaim{Until: full}},
 		"paused and stopped":     {AddressObservation{State: Paused}, AddressClaim{}},
+		"its partner is down":    {AddressObservation{State: ActiveMinority, Unfenced: true, Uncontested: true}, AddressClaim{Until: full, Uncontested: true}},
 		"serves a minority":      {AddressObservation{State: ActiveMinority, Unfenced: true}, AddressClaim{Until: full}},
 	} {
 		c.o.Now, c.o.Lifetime = now, 2*time.Second
@@ -78,5 +79,16 @@ func TestSumUpAddress(t *testing.T) {
 		if got := fmt.Sprint(SumUpAddress(map[string]AddressReport{"a": c.a, "b": c.b}, "b")); got != c.want {
 			t.Errorf("%+v and %+v: %s, want %s", c.a, c.b, got, c.want)
 		}
+	}
+}
+
+func TestOnlyTheElectedNodeOfTwoVotersIsUncontested(t *testing.T) {
+	v := View{Nodes: map[string]Node{"a": {Kind: Manager}, "b": {Kind: Manager}, "r": {Kind: Runner}}}
+	v.Elected.Node = "a"
+	if !v.IsUncontested("a") || v.IsUncontested("b") {
+		t.Errorf("a: %t, b: %t, want only a", v.IsUncontested("a"), v.IsUncontested("b"))
+	}
+	if v.Nodes["w"] = (Node{Kind: Witness}); v.IsUncontested("a") {
+		t.Error("a is uncontested, although b and the witness can elect b")
 	}
 }

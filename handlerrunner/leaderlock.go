@@ -204,9 +204,9 @@ func (l *leaderLock) isPausedPrimary() bool {
 
 // addressClaim implements Handler.AddressClaim.
 func (l *leaderLock) addressClaim() cluster.AddressClaim {
-	now, state := time.Now(), l.state.get()
+	now, state, view := time.Now(), l.state.get(), l.view.get()
 	return cluster.AddressObservation{
-		Now: now, State: state.State, LeaseUntil: l.lease.end(l.view.get().Elected.Epoch), Lifetime: lifetime(l.ttl()),
-		Unfenced: state.servesMinority() || l.isPausedPrimary(),
+		Now: now, State: state.State, LeaseUntil: l.lease.end(view.Elected.Epoch), Lifetime: lifetime(l.ttl()),
+		Unfenced: state.servesMinority() || l.isPausedPrimary(), Uncontested: view.IsUncontested(l.Node),
 	}.Claim()
 }

@@ -28,6 +28,9 @@ func Advice(s Snapshot) (advice []Alarm) {
 		if n.Kind.Votes() && !r.Vitals.At.IsZero() && len(r.Vitals.Channels) == 0 {
 			silent = append(silent, n.Name)
 		}
+		if r.Address.ByCommand == cluster.Yes && s.View.IsUncontested(n.Name) {
+			add("Add a witness.", "with address_command and fewer than three voters, no node gets the address if %s dies", n.Name)
+		}
 		if r.Warning != "" {
 			add("See 'understudy cluster nodes get "+n.Name+"'.", "elections avoid %s: %s", n.Name, r.Warning)
 		}
