@@ -89,7 +89,7 @@ func New(options Options) (*Handler, error) {
 	h.failsafe = &failsafe{Options: o, state: state, view: view, db: db}
 	h.lastWrites = &lastWrites{Options: o, state: state, view: view, db: db}
 	h.progress = &standbyProgress{db: db, task: task}
-	lease.ttl, lease.lost = h.lock.ttl, h.lock.lost
+	lease.ttl, lease.async, lease.lost = h.lock.ttl, h.lock.async, h.lock.lost
 	lease.confirm, lease.reacquire, lease.armDeadman = h.failsafe.collect, h.lock.reacquire, h.lock.armDeadman
 	lease.checkHealth = func(ctx context.Context) error { return o.Locks.CheckHealth(ctx) }
 

@@ -23,6 +23,8 @@ type leaderLock struct {
 
 func (l *leaderLock) ttl() time.Duration { return sessionTTL(l.view.get(), l.Node) }
 
+func (l *leaderLock) async() bool { return l.view.get().SyncMode() == cluster.Async }
+
 // problem returns why acquire would fail now, or "". A slow agent is no problem, and must not hold
 // up a report. If it stays silent, the watch fails.
 func (l *leaderLock) problem(ctx context.Context) string {
@@ -47,7 +49,7 @@ func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, 
 	if err := l.Locks.CheckHealth(ctx); err != nil {
 		return nil, fmt.Errorf("take the leader lock: %w", err)
 	}
-	asked, ttl, bound := time.Now(), l.ttl(), l.view.reachableFor(bindAfter)
+	asked, ttl, bound := time.Now(), l.ttl(), !l.async() && l.view.reachableFor(bindAfter)
 	lease, err := l.Locks.Acquire(ctx, value, ttl, bound)
 	if bound && errors.Is(err, ErrCheckFailing) { // Consul's servers do not know yet that the checks pass
 		bound = false
@@ -56,7 +58,7 @@ func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, 
 	if err != nil {
 		return nil, err
 	}
-	l.lease.begin(lease, value.Epoch, asked, ttl, bound)
+	l.lease.begin(lease, value.Epoch, asked, ttl, cluster.TriOf(bound))
 	err = l.state.exclusively(func() error {
 		l.state.set(func(n *nodeState) { n.LockEpoch = value.Epoch })
 		return l.state.recordOrigins(value.Origins)
@@ -79,7 +81,7 @@ func (l *leaderLock) adopt(ctx context.Context, epoch cluster.Epoch) error {
 	if err != nil {
 		return err
 	}
-	l.lease.begin(lease, epoch, asked, ttl, false)
+	l.lease.begin(lease, epoch, asked, ttl, cluster.Unknown)
 	l.Log.Info("leader session adopted", "epoch", epoch, "session", lease.ID())
 	return nil
 }
@@ -106,7 +108,7 @@ func (l *leaderLock) retake(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	l.lease.begin(lease, epoch, asked, ttl, false)
+	l.lease.begin(lease, epoch, asked, ttl, cluster.Unknown)
 	return nil
 }
 

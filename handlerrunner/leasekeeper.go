@@ -78,12 +78,16 @@ type leaseKeeper struct {
 	wake func()               // called when the lease has ended, or may have to end
 	ttl  func() time.Duration // what the options ask for now
 
+	// async reports whether only the fence keeps this node from acknowledging writes. The lock must
+	// then outlast the lease, so the session is not bound to the checks.
+	async func() bool
+
 	// confirm asks the standbys for failsafe confirmations; see failsafe.collect.
 	confirm func(ctx context.Context, epoch cluster.Epoch) (confirmed, consulReached bool)
 	// reacquire takes the lock again in a new session; see leaderLock.reacquire.
 	reacquire   func(ctx context.Context, epoch cluster.Epoch, checksMustPass bool) (Lease, error)
 	armDeadman  func(until time.Time)
-	lost        func()                          // the session has ended before the lease
+	lost        func()                          // the lease has ended early
 	checkHealth func(ctx context.Context) error // wraps ErrCheckFailing if a check of this node fails
 
 	judging sync.Mutex // held by bind, and by ignoreChecks to keep bind out
@@ -92,18 +96,18 @@ type leaseKeeper struct {
 	lease       Lease // nil before begin and after release
 	epoch       cluster.Epoch
 	until       time.Time
-	ending      bool      // renewals no longer count
-	fencing     bool      // the driver fences the node itself, so renewals do not arm the dead man's switch
-	bound       bool      // the session ends when a check of this node fails
-	disturbedAt time.Time // when a plain renewal last failed
-	failsafeAt  time.Time // when failsafe confirmations last replaced a renewal
+	ending      bool        // renewals no longer count
+	fencing     bool        // the driver fences the node itself, so renewals do not arm the dead man's switch
+	bound       cluster.Tri // the session ends when a check of this node fails
+	disturbedAt time.Time   // when a plain renewal last failed
+	failsafeAt  time.Time   // when failsafe confirmations last replaced a renewal
 	stop        context.CancelFunc
 	done        chan struct{}
 	renewEarly  chan struct{}
 }
 
 // begin renews a lease until release is called or the lease is lost. It was requested at asked.
-func (k *leaseKeeper) begin(l Lease, epoch cluster.Epoch, asked time.Time, ttl time.Duration, bound bool) {
+func (k *leaseKeeper) begin(l Lease, epoch cluster.Epoch, asked time.Time, ttl time.Duration, bound cluster.Tri) {
 	ctx, stop := context.WithCancel(context.Background())
 	done, renewEarly := make(chan struct{}), make(chan struct{}, 1)
 	k.mu.Lock()
@@ -265,7 +269,7 @@ func (k *leaseKeeper) apply(r renewal, ttl time.Duration) (ended bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if r.lease != k.lease {
-		k.lease, k.bound = r.lease, false
+		k.lease, k.bound = r.lease, cluster.No
 	}
 	if r.disturbed {
 		k.disturbedAt = r.asked
@@ -308,19 +312,27 @@ func (k *leaseKeeper) held() Lease {
 }
 
 // bind binds the session to this node's checks, once renewals have been undisturbed for bindAfter.
-// Until then it reads the checks itself, and ends the lease if one fails.
+// Until then it reads the checks itself, and ends the lease if one fails. In async it always does
+// that, and unbinds the session.
 func (k *leaseKeeper) bind(ctx context.Context) {
 	if !k.judging.TryLock() {
 		return
 	}
 	defer k.judging.Unlock()
+	async := k.async()
 	k.mu.Lock()
-	l := k.lease
-	unbound := l != nil && !k.ending && !k.bound
+	l, bound := k.lease, k.bound
+	needed := l != nil && !k.ending && (async || bound != cluster.Yes)
 	due, trusted := time.Since(k.disturbedAt) > bindAfter, time.Since(k.failsafeAt) > trustChecksAfter
 	k.mu.Unlock()
-	if !unbound || !trusted {
+	if !needed || !trusted {
 		return
+	}
+	if async {
+		due = false
+		if bound != cluster.No {
+			k.unbind(ctx, l)
+		}
 	}
 	err := k.checkHealth(ctx)
 	failing := errors.Is(err, ErrCheckFailing)
@@ -336,13 +348,30 @@ func (k *leaseKeeper) bind(ctx context.Context) {
 	case failing:
 		k.ending, k.until = true, time.Time{}
 		k.stop()
+		if async {
+			k.lost()
+		}
 	case due && err == nil:
-		k.bound = true
+		k.bound = cluster.Yes
 	case due:
-		k.disturbedAt = time.Now()
+		k.bound, k.disturbedAt = cluster.Unknown, time.Now()
 	}
 	if err != nil {
 		k.log.Warn("the lock is not bound to this node's checks", "error", err, "epoch", k.epoch)
+	}
+}
+
+// unbind unbinds the session from this node's checks. The caller holds judging.
+func (k *leaseKeeper) unbind(ctx context.Context, l Lease) {
+	bound := cluster.No
+	if err := l.Unbind(ctx); err != nil {
+		bound = cluster.Unknown
+		k.log.Warn("the lock may still be bound to this node's checks", "error", err)
+	}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if l == k.lease {
+		k.bound = bound
 	}
 }
 
@@ -350,14 +379,8 @@ func (k *leaseKeeper) bind(ctx context.Context) {
 func (k *leaseKeeper) ignoreChecks(ctx context.Context, do func(context.Context) error) error {
 	k.judging.Lock()
 	defer k.judging.Unlock()
-	k.mu.Lock()
-	l := k.lease
-	k.bound = false
-	k.mu.Unlock()
-	if l != nil { // an adopted session may be bound too
-		if err := l.Unbind(ctx); err != nil {
-			k.log.Warn("the lock may still be bound to this node's checks", "error", err)
-		}
+	if l := k.held(); l != nil {
+		k.unbind(ctx, l)
 	}
 	err := do(ctx)
 	k.mu.Lock()
@@ -367,18 +390,22 @@ func (k *leaseKeeper) ignoreChecks(ctx context.Context, do func(context.Context)
 }
 
 // pollChecks wakes the driver when a check fails while the session is not bound. See bind.
+// In async it ends the lease itself, because the driver may hang.
 func (k *leaseKeeper) pollChecks(ctx context.Context) {
 	failing, pause := false, checkPoll
 	for wait.Sleep(ctx, pause) == nil {
 		k.mu.Lock()
 		bound := k.bound
 		k.mu.Unlock()
-		if bound {
+		if bound == cluster.Yes {
 			failing, pause = false, tick
 			continue
 		}
 		before := failing
 		failing, pause = errors.Is(k.checkHealth(ctx), ErrCheckFailing), checkPoll
+		if failing && k.async() {
+			k.bind(ctx)
+		}
 		if failing && !before {
 			k.wake()
 		}

@@ -63,11 +63,11 @@ func startKeeperInFailsafe(l scripted, asked time.Time, confirmed, heard bool) (
 func startKeeperWithStandbys(l scripted, asked time.Time, confirm func(context.Context, cluster.Epoch) (bool, bool)) (t *leaseKeeper, woken chan struct{}) {
 	woken = make(chan struct{})
 	t = &leaseKeeper{ttl: func() time.Duration { return ttl }, log: slog.New(slog.DiscardHandler), wake: sync.OnceFunc(func() { close(woken) }), checkHealth: l.checkHealth,
-		confirm: confirm, armDeadman: func(time.Time) {}, lost: func() {},
+		confirm: confirm, async: func() bool { return false }, armDeadman: func(time.Time) {}, lost: func() {},
 		reacquire: func(context.Context, cluster.Epoch, bool) (Lease, error) {
 			return nil, errors.New("another node was elected")
 		}}
-	t.begin(l, 7, asked, ttl, false)
+	t.begin(l, 7, asked, ttl, cluster.No)
 	return t, woken
 }
 
@@ -216,7 +216,7 @@ func checkReacquires(t *testing.T, consul func(context.Context) error, wantCheck
 				}
 				return second, nil
 			}}
-		x.begin(first, 7, time.Now(), ttl, false)
+		x.begin(first, 7, time.Now(), ttl, cluster.No)
 		for range 40 {
 			time.Sleep(ttl / 4)
 			expectValid(t, x, true)

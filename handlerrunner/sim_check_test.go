@@ -24,6 +24,9 @@ func (s *simulation) async() bool {
 func (s *simulation) onAcknowledged(p *fakePG, c commit) {
 	name := p.h.name
 	epoch := s.epochs[name]
+	if !p.inMinority && s.async() {
+		s.checkLeaseEndedFirst(p.h, c)
+	}
 	if p.inMinority || s.async() {
 		s.onAcknowledgedAtRisk(p, c)
 		return
@@ -44,6 +47,19 @@ func (s *simulation) onAcknowledged(p *fakePG, c commit) {
 	}
 	if s.recording && s.acks%50 == 1 {
 		s.record(name, "acknowledges commit %d in epoch %d", c.id, epoch)
+	}
+}
+
+// checkLeaseEndedFirst asserts that a node which acknowledges beside its successor has no lease, so
+// that its fence is due. The simulator has no dead man's switch to carry that out. Nothing protects
+// async from a Consul that drops the session early.
+func (s *simulation) checkLeaseEndedFirst(h *host, c commit) {
+	if h.handler == nil || s.ready.Epoch <= s.epochs[h.name] || time.Since(s.droppedAt) < lifetime(leaseTTL) {
+		return
+	}
+	if valid, epoch := h.handler.lease.valid(time.Now()); valid {
+		s.violate("two primaries acknowledge: %s acknowledges commit %d under its lease of epoch %d, and %s is open in epoch %d",
+			h.name, c.id, epoch, s.ready.Node, s.ready.Epoch)
 	}
 }
 

@@ -45,7 +45,11 @@ func hostFaults() []fault {
 			return func() { s.loss = max(0, s.loss-0.2) }
 		}},
 		{"Consul is down", 6, func(s *simulation, _ *host, _ *dice) func() { s.raft.stops++; return func() { s.raft.stops-- } }},
-		{"session dropped", 5, func(s *simulation, _ *host, _ *dice) func() { s.reg.drop(s.reg.view.Leader.Session); return nil }},
+		{"session dropped", 5, func(s *simulation, _ *host, _ *dice) func() {
+			s.reg.drop(s.reg.view.Leader.Session)
+			s.droppedAt = time.Now()
+			return nil
+		}},
 		{"a failed check is reported late", 3, func(s *simulation, h *host, _ *dice) func() { s.reg.reportLate(h); return nil }},
 		{"checks expire", 4, func(_ *simulation, h *host, _ *dice) func() { // the agent was frozen
 			h.expired = true

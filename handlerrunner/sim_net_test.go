@@ -299,6 +299,10 @@ func (l *simLease) Bind(ctx context.Context) error {
 	return l.change(ctx, "Bind", func() error { return l.fakeLease.Bind(l.p.s.ctx) })
 }
 
+func (l *simLease) Unbind(ctx context.Context) error {
+	return l.change(ctx, "Unbind", func() error { return l.fakeLease.Unbind(l.p.s.ctx) })
+}
+
 func (l *simLease) Update(ctx context.Context, value cluster.Leader) error {
 	return l.change(ctx, "Update", func() error {
 		err := l.fakeLease.Update(l.p.s.ctx, value)

@@ -62,6 +62,7 @@ type simulation struct {
 	nth            int // ends are numbered in order
 	timedFaults    []timedFault
 	faultsOver     bool
+	droppedAt      time.Time // when a fault last ended the leader's session
 	snapshots      map[string]hostSnapshot
 
 	mustKeep      []commit                 // acknowledged, and to be kept
