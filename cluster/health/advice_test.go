@@ -113,11 +113,11 @@ func TestAdviceAboutDifferentRules(t *testing.T) {
 
 func TestAdviceAboutAnAddressCommandWithoutAWitness(t *testing.T) {
 	s := healthy()
-	s.Nodes[0].Report.Address.ByCommand = cluster.Yes
+	s.View.Elected.Node, s.Nodes[0].Report.Address.ByCommand = "a", cluster.Yes
 	if got := Advice(s); len(got) > 0 {
 		t.Errorf("with three voters: %v", got)
 	}
-	delete(s.View.Nodes, "c")
+	delete(s.View.Nodes, "w")
 	if got := Advice(s); len(got) != 1 || !strings.Contains(got[0].Text, "no node gets the address if a dies") {
 		t.Errorf("with two voters: %v", got)
 	}
