@@ -313,9 +313,9 @@ func (j *joining) clone(ctx context.Context) error {
 	if err := node.CheckSameCluster(j.h.Record, view); err != nil {
 		return err
 	}
-	active := view.Upstream()
-	if active.Name == "" || !view.Leader.Held {
-		return errors.New("the cluster has no active node to clone from; repeat the command when a node is active")
+	active, err := cloneSource(view)
+	if err != nil {
+		return err
 	}
 	temporary := func(err error) bool { return slotBusy(err) || notAllowedYet(err) }
 	err = wait.RetryIf(ctx, retryEvery, time.Minute, temporary, func() error {
@@ -339,6 +339,16 @@ func (j *joining) clone(ctx context.Context) error {
 		return err
 	}
 	return nil
+}
+
+// cloneSource returns the active node once it has published its timeline. Before that, its
+// promotion may be aborted, and another node may begin a timeline with the same number.
+func cloneSource(view cluster.View) (cluster.Upstream, error) {
+	active := view.Upstream()
+	if active.Name == "" || !view.Leader.HasPromoted() {
+		return active, errors.New("the cluster has no active node to clone from; repeat the command when a node is active")
+	}
+	return active, nil
 }
 
 // slotBusy reports whether the clone of a killed attempt still holds this node's replication slot.
