@@ -113,15 +113,19 @@ func (l *lastWrites) addTo(ctx context.Context, view cluster.View, answers []ele
 
 // fetch returns the last write that belongs to an answer. An unknown last write may give up the
 // minority's database, so it waits for a PostgreSQL that restarts. So may an answer that was long
-// in transit, so it asks again.
+// in transit, so it asks again, and keeps the fastest answer.
 func (l *lastWrites) fetch(ctx context.Context, node cluster.Node, a election.Answer, fork wal.LSN) (*election.LastWrite, error) {
 	end := time.Now().Add(election.ShortWait)
 	w, err := l.of(ctx, node, fork)
+	arrived := time.Now()
 	for (err != nil || w.ClockError > maxTransit) && time.Now().Before(end) && wait.Sleep(ctx, retryAfter) == nil {
-		if again, failed := l.of(ctx, node, fork); failed == nil || err != nil {
-			w, err = again, failed
+		again, failed := l.of(ctx, node, fork)
+		isBetter := again.ClockError < w.ClockError || !again.At.Equal(w.At) || again.ServedBy != w.ServedBy
+		if err != nil || failed == nil && isBetter {
+			w, err, arrived = again, failed, time.Now()
 		}
 	}
+	w = w.Later(time.Since(arrived))
 	switch {
 	case err != nil:
 		return nil, err

@@ -50,30 +50,35 @@ func TestLastWritesGiveUp(t *testing.T) {
 	})
 }
 
-// stalledMinority answer at once, but their first answer is 3 s in transit.
+// stalledMinority answer at once, but the answers spend the given times in transit. Later requests
+// fail.
 type stalledMinority struct {
 	MinorityPeers
-	asked bool
+	transits []time.Duration
 }
 
 func (m *stalledMinority) LastWrite(context.Context, cluster.Node, wal.LSN) (election.LastWrite, error) {
-	w := election.LastWrite{At: noon, Clock: time.Now(), ServedBy: "b"}
-	if !m.asked {
-		m.asked = true
-		<-time.After(3 * time.Second)
+	if len(m.transits) == 0 {
+		return election.LastWrite{}, errors.New("no route to host")
 	}
+	w := election.LastWrite{At: noon, Clock: time.Now(), ServedBy: "b"}
+	<-time.After(m.transits[0])
+	m.transits = m.transits[1:]
 	return w, nil
 }
 
 // One late answer must not look like a difference between the clocks. It would decide the heal.
+// Neither must the time that a node spends on asking again.
 func TestLastWriteIsAskedAgainIfLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h := newHandler(t, Options{Node: "a", MinorityPeers: &stalledMinority{}})
-		answers := []election.Answer{{Node: "b", Partition: &cluster.Partition{Active: "b"}}}
-		h.lastWrites.addTo(t.Context(), cluster.View{}, answers)
-		own := election.Answer{Node: "a", LastWrite: &election.LastWrite{At: noon.Add(-time.Hour), Clock: time.Now()}}
-		if wins, why := election.MinorityWins("most-recent", own, answers[0]); !wins {
-			t.Errorf("the minority loses: %s", why)
+		for _, transits := range [][]time.Duration{{3 * time.Second, 0}, {2 * time.Second}, {2 * time.Second, 3 * time.Second}} {
+			h := newHandler(t, Options{Node: "a", MinorityPeers: &stalledMinority{transits: transits}})
+			answers := []election.Answer{{Node: "b", Partition: &cluster.Partition{Active: "b"}}}
+			h.lastWrites.addTo(t.Context(), cluster.View{}, answers)
+			own := election.Answer{Node: "a", LastWrite: &election.LastWrite{At: noon.Add(-time.Hour), Clock: time.Now()}}
+			if wins, why := election.MinorityWins("most-recent", own, answers[0]); !wins {
+				t.Errorf("with answers that take %v, the minority loses: %s", transits, why)
+			}
 		}
 	})
 }
