@@ -90,7 +90,7 @@ func (p *fakePeers) LastWrite(ctx context.Context, node cluster.Node, after wal.
 	}
 	p.h.w.mu.Lock()
 	to := p.h.w.hosts[node.Name]
-	delay := to.lastWriteTransit
+	delay := to.lastWriteTransit + to.lastWriteLatency
 	to.lastWriteTransit = 0
 	p.h.w.mu.Unlock()
 	if delay > 0 {

@@ -124,7 +124,7 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	if c.LastWrite == nil && (err != nil || !h.isOnline(ctx, view.Nodes[a.Node])) {
 		return fmt.Errorf("the last write of %s is unknown", a.Node) // it will ask again
 	}
-	if err != nil && c.LastWrite.ClockError > maxTransit { // it will ask again
+	if err != nil && h.lastWrites.mayWinIfFaster(both[0], c) { // it will ask again
 		return fmt.Errorf("the link to %s is too slow to compare the clocks", a.Node)
 	}
 	if err != nil {

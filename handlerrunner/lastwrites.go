@@ -146,6 +146,26 @@ type claim struct {
 // judge returns why the claimant's database is kept, and not this node's. If it is not, the error
 // wraps ErrClaimRefused.
 func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error) {
+	if why, err = l.compare(own, c); err == nil {
+		l.Log.Info("heal", "to", c.Node, "reason", why)
+	}
+	return why, err
+}
+
+// mayWinIfFaster reports whether a claim's last write was long in transit, and may win without that.
+func (l *lastWrites) mayWinIfFaster(own election.Answer, c claim) bool {
+	last := *c.LastWrite
+	if last.ClockError <= maxTransit {
+		return false
+	}
+	last.ClockError = -last.ClockError // gives the smallest possible difference between the clocks
+	c.LastWrite = &last
+	_, err := l.compare(own, c)
+	return err == nil
+}
+
+// compare is judge without the log.
+func (l *lastWrites) compare(own election.Answer, c claim) (why string, err error) {
 	view := l.view.get()
 	if why := election.AbortedPromotion(view, c.Answer); why != "" { // no election would choose it
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, why)
@@ -164,6 +184,5 @@ func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error)
 	if !wins {
 		return "", fmt.Errorf("%w: %s", ErrClaimRefused, reason)
 	}
-	l.Log.Info("heal", "to", c.Node, "reason", reason)
 	return reason, nil
 }

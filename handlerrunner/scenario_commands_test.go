@@ -404,6 +404,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	},
 	"slow-last-write":  setDuration(func(h *host) *time.Duration { return &h.lastWriteTakes }),
 	"stall-last-write": setDuration(func(h *host) *time.Duration { return &h.lastWriteTransit }),
+	"delay-last-write": setDuration(func(h *host) *time.Duration { return &h.lastWriteLatency }),
 	"checkpoints":      setDuration(func(h *host) *time.Duration { return &h.pg.checkpoints }),
 	"verdict":          func(_ *world, h *host, args []string) error { h.verdict = cluster.Verdict(args[0]); return nil },
 	// Consul learns late of a failed check that passes again.

@@ -100,6 +100,7 @@ type host struct {
 	noLastWriteUntil time.Time     // until then its PostgreSQL cannot report its last commit
 	lastWriteTakes   time.Duration // to search its WAL for that commit
 	lastWriteTransit time.Duration // its next answer about that is so long in transit
+	lastWriteLatency time.Duration // and every answer so much longer
 
 	check      atomic.Pointer[fakeCheck]
 	masked     atomic.Bool // its leader unit
