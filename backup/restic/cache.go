@@ -52,42 +52,59 @@ func (r *Repository) runWithLimitedCache(ctx context.Context, op command.Op) (st
 	if err != nil || slices.Contains(op.Argv, "--no-cache") {
 		return r.User.Run(ctx, op)
 	}
+	watch := cacheWatch{r, math.MaxInt64}
+	if watch.check() != nil { // other files have taken the room, which must not fail a restore
+		r.deleteUnusedCache(dir)
+		op.Argv = slices.Insert(op.Argv, 1, "--no-cache")
+		return r.User.Run(ctx, op)
+	}
 	_ = unix.Flock(int(dir.Fd()), unix.LOCK_SH)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	go func() { cancel(r.watchCache(ctx)) }()
+	go func() {
+		cancel(wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return false, watch.check() }))
+	}()
 	out, err := r.User.Run(ctx, op)
 	if !errors.Is(context.Cause(ctx), errLargeCache) {
 		return out, err
 	}
-	// Only the last restic's caller deletes. A deleted file could still grow, and would not be seen.
+	r.deleteUnusedCache(dir)
+	return out, fmt.Errorf("%s: %w. Make room at %s, or look for foreign files below files/ in the bucket",
+		op.Label, errLargeCache, r.CacheDir)
+}
+
+// deleteUnusedCache deletes the cache unless a restic uses it. A deleted file could still grow, and
+// would not be seen. dir is CacheDir, and is unlocked afterwards.
+func (r *Repository) deleteUnusedCache(dir *os.File) {
 	if unix.Flock(int(dir.Fd()), unix.LOCK_EX|unix.LOCK_NB) == nil {
 		r.deleteCache()
 	}
-	return out, fmt.Errorf("%s: %w. Make room at %s, or look for foreign files below files/ in the bucket",
-		op.Label, errLargeCache, r.CacheDir)
+	_ = unix.Flock(int(dir.Fd()), unix.LOCK_UN)
 }
 
 // smallCache is the size that is always allowed, so that a full disk prevents no restore.
 const smallCache = 32 << 20
 
-// watchCache returns errLargeCache once the cache is larger than the free space that it leaves.
-func (r *Repository) watchCache(ctx context.Context) error {
-	measureBelow := int64(math.MaxInt64) // the cache has thousands of files
-	return wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
-		var disk unix.Statfs_t
-		err := unix.Statfs(r.CacheDir, &disk)
-		free := int64(disk.Bavail) * disk.Bsize
-		if err != nil || free >= measureBelow {
-			return false, nil
-		}
-		size := r.cacheSize(disk.Bsize)
-		if size > max(free, smallCache) {
-			return true, errLargeCache
-		}
-		measureBelow = (free + size) / 2
-		return false, nil
-	})
+// cacheWatch compares the cache with the free space that it leaves.
+type cacheWatch struct {
+	*Repository
+	measureBelow int64 // of free space; the cache has thousands of files
+}
+
+// check returns errLargeCache if the cache is the larger of the two.
+func (w *cacheWatch) check() error {
+	var disk unix.Statfs_t
+	err := unix.Statfs(w.CacheDir, &disk)
+	free := int64(disk.Bavail) * disk.Bsize
+	if err != nil || free >= w.measureBelow {
+		return nil
+	}
+	size := w.cacheSize(disk.Bsize)
+	if size > max(free, smallCache) {
+		return errLargeCache
+	}
+	w.measureBelow = (free + size) / 2
+	return nil
 }
 
 // cacheSize adds a block to the size of each file.

@@ -37,18 +37,46 @@ func overS3(t *testing.T, local *Repository, cacheDir string) *Repository {
 		Env: []string{"AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b", "AWS_DEFAULT_REGION=c"}}
 }
 
-// Whoever can write to the bucket needs no key for this. The database may share the cache's disk.
-func TestPlantedFilesCannotFillTheCachesDisk(t *testing.T) {
+// withSmallDisk returns an empty repository, and a directory with that much room for a cache. Only
+// root can make one.
+func withSmallDisk(t *testing.T, size int) (local *Repository, disk string, ok bool) {
+	t.Helper()
 	if os.Geteuid() != 0 {
 		t.Log("not root: no disk of a given size can be made")
+		return nil, "", false
+	}
+	disk = t.TempDir()
+	must(t, unix.Mount("tmpfs", disk, "tmpfs", 0, fmt.Sprint("size=", size)))
+	t.Cleanup(func() { _ = unix.Unmount(disk, unix.MNT_DETACH) })
+	local = &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
+	must(t, local.Init(t.Context()))
+	return local, disk, true
+}
+
+// A restored database has taken the room that the cache had left. The files must still follow.
+func TestACacheThatIsAlreadyTooLargeFailsNoCommand(t *testing.T) {
+	local, disk, ok := withSmallDisk(t, 60<<20)
+	if !ok {
 		return
 	}
+	old := filepath.Join(disk, "cache", "index")
+	must(t, os.Mkdir(filepath.Dir(old), 0o700))
+	must(t, os.WriteFile(old, make([]byte, 40<<20), 0o600))
+	_, err := overS3(t, local, disk).List(t.Context())
+	must(t, err)
+	if _, err := os.Stat(old); err == nil {
+		t.Error("the cache is still there")
+	}
+}
+
+// Whoever can write to the bucket needs no key for this. The database may share the cache's disk.
+func TestPlantedFilesCannotFillTheCachesDisk(t *testing.T) {
 	const size = 200 << 20
-	disk, ctx := t.TempDir(), t.Context()
-	must(t, unix.Mount("tmpfs", disk, "tmpfs", 0, fmt.Sprint("size=", size)))
-	defer unix.Unmount(disk, unix.MNT_DETACH)
-	local := &Repository{Location: t.TempDir(), Key: "key", CacheDir: t.TempDir()}
-	must(t, local.Init(ctx))
+	local, disk, ok := withSmallDisk(t, size)
+	if !ok {
+		return
+	}
+	ctx := t.Context()
 	for i := range 50 {
 		planted := fmt.Sprintf("%s/snapshots/%064x", local.Location, i)
 		must(t, os.WriteFile(planted, nil, 0o644))
