@@ -346,8 +346,14 @@ func TestCommandTakesAnUncontestedAddressWithoutALease(t *testing.T) {
 	must(t, err)
 	go k.Run(t.Context())
 	go func() { _ = k.Serve(t.Context(), l) }()
-	eventually(t, "the address is held", func() bool {
-		report, _ := Send(socket, cluster.AddressClaim{Until: time.Now().Add(longLease), Uncontested: true})
-		return report.Held
-	})
+	claim := func(c cluster.AddressClaim) cluster.AddressReport {
+		c.Until = time.Now().Add(longLease)
+		report, _ := Send(socket, c)
+		return report
+	}
+	uncontested := cluster.AddressClaim{Uncontested: true}
+	eventually(t, "a host that has just booted is refused", func() bool { return claim(uncontested).Problem == errNoLease.Error() })
+	eventually(t, "it has a lease", func() bool { return claim(cluster.AddressClaim{Lease: true}).Held })
+	eventually(t, "it has released the address", func() bool { return !k.Claim(cluster.AddressClaim{}).Held })
+	eventually(t, "it takes the address back", func() bool { return claim(uncontested).Held })
 }

@@ -32,6 +32,7 @@ type Command struct {
 	Address netip.Addr
 
 	held     bool // "take" has succeeded, and no "release" has begun since
+	everHeld bool // since address-keeper has started
 	released bool // "release" has succeeded, and no "take" has begun since
 	failedAt time.Time
 	repeatAt time.Time // when to take a held address again
@@ -40,12 +41,14 @@ type Command struct {
 // Hold runs the command with "take", and repeats that for as long as the node has a lease. A late
 // request of the former active node may move the address away, and this node cannot see that. If a
 // repeat fails, the address still counts as held: an outage of the provider's API does not move it.
-// Without a lease, it takes only an uncontested address, and only once.
+//
+// Without a lease, it only takes back an uncontested address. A host that has booted since does
+// not, because a new cluster may have replaced it.
 func (c *Command) Hold(ctx context.Context, current func() cluster.AddressClaim) (held bool, problem error) {
 	switch claim := current(); {
 	case c.held && (!claim.Lease || time.Now().Before(c.repeatAt)):
 		return true, nil
-	case !claim.Lease && !claim.Uncontested:
+	case !claim.Lease && !(claim.Uncontested && c.everHeld):
 		return false, errNoLease
 	}
 	if err := wait.Sleep(ctx, commandPause-time.Since(c.failedAt)); err != nil {
@@ -56,7 +59,7 @@ func (c *Command) Hold(ctx context.Context, current func() cluster.AddressClaim)
 		c.failedAt = time.Now()
 		return c.held, err
 	}
-	c.held, c.repeatAt = true, time.Now().Add(takeEvery)
+	c.held, c.everHeld, c.repeatAt = true, true, time.Now().Add(takeEvery)
 	return true, nil
 }
 
