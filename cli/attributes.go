@@ -53,7 +53,7 @@ func findAttribute(f config.Folder) (path, attribute string) {
 }
 
 // applicationAttribute returns the name of one attribute in the namespace "user", if there is any.
-// Those below "user.xdg" do not count: they only say where a download came from, or what type it has.
+// Those below "user.xdg" do not count: they only hold hints, such as a download's origin.
 func applicationAttribute(path string) string {
 	names := make([]byte, 4096)
 	n, err := unix.Llistxattr(path, names)

@@ -152,7 +152,7 @@ func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error)
 	return why, err
 }
 
-// mayWinIfFaster reports whether a claim's last write was long in transit, and may win without that.
+// mayWinIfFaster reports whether a claim was long in transit, and may win without that delay.
 func (l *lastWrites) mayWinIfFaster(own election.Answer, c claim) bool {
 	last := *c.LastWrite
 	if last.ClockError <= maxTransit {

@@ -43,8 +43,8 @@ func TestCheckListenerFindsTheOwner(t *testing.T) {
 	}
 }
 
-// The kernel drops new connections while the server's queue is full, as when hundreds of clients log
-// in at once. A failover would only move those clients to the next node.
+// The kernel drops new connections while the server's queue is full, as when hundreds of clients
+// log in at once. A failover would only move those clients to the next node.
 func TestPingPassesWhileClientsFillTheQueue(t *testing.T) {
 	l, err := net.ListenTCP("tcp4", &net.TCPAddr{IP: net.ParseIP("127.10.7.15")})
 	if err != nil {
