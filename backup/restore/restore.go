@@ -189,6 +189,11 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	p, isPast := from.(*past)
+	if isPast && !j.HasStopped() {
+		// The application can still rename a present file. Those are chosen again when it has stopped.
+		changes.Write = slices.DeleteFunc(changes.Write, func(f cluster.FileVersion) bool { return f.ID == "" && f.Node == "" })
+	}
 	if changes, err = j.fetch(ctx, from, changes); err != nil {
 		return err
 	}
@@ -198,7 +203,7 @@ func (j *job) prepareFiles(ctx context.Context) error {
 	if err := checkRoom(j.Layout.Root, changes, j.stage()); err != nil {
 		return err
 	}
-	if p, ok := from.(*past); ok {
+	if isPast {
 		if err := j.listInDoubt(p.listedInDoubt(changes)); err != nil {
 			return err
 		}

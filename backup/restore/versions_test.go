@@ -27,10 +27,14 @@ import (
 // keeper offers the versions of the folder /data, as file-sync does.
 type keeper struct {
 	api.Files
-	store *versions.Store
+	store  *versions.Store
+	onList []func()
 }
 
 func (k keeper) Versions(cluster.FilePath) (list []cluster.FileVersion, err error) {
+	for _, do := range k.onList {
+		do()
+	}
 	kept, err := k.store.List(func(string) bool { return true })
 	for _, v := range kept {
 		file := cluster.File{Path: cluster.FilePath("/data/" + v.Name), Size: v.Size, Written: v.ModTime}
@@ -44,11 +48,12 @@ func (k keeper) ReadVersion(v cluster.FileVersion) (io.ReadCloser, error) {
 }
 
 // newBusyFile returns a restore to minute 2 of a file that was written in each of the minutes 0 to
-// 4. The backup has the first content, and the standby c has versions of all but the last.
-func newBusyFile(t *testing.T, address string) (*job, *versions.Store) {
+// 4. The backup has the first content, and the standby c has versions of all but the last. It calls
+// onList whenever it lists them.
+func newBusyFile(t *testing.T, address string, onList ...func()) (*job, *versions.Store) {
 	ctx, h, dir := t.Context(), newStandby(t, address), t.TempDir()
 	store := &versions.Store{Dir: dir + "/versions", Trusted: dir}
-	server := httptest.NewTLSServer(api.FilesHandler(keeper{store: store}))
+	server := httptest.NewTLSServer(api.FilesHandler(keeper{store: store, onList: onList}))
 	t.Cleanup(server.Close)
 	h.Peers = api.NewClient(server.Client().Transport.(*http.Transport).TLSClientConfig)
 	ports := cluster.Ports{API: server.Listener.Addr().(*net.TCPAddr).Port}
@@ -100,6 +105,24 @@ func TestRestoreKeepsAVersionThatIsPruned(t *testing.T) {
 	must(t, err)
 	if got, _ := os.ReadFile(j.Layout.Root + "/data/log"); string(got) != "012" || kept.InDoubt != "" {
 		t.Errorf("the file holds %q, want 012; the list of files in doubt is %q", got, kept.InDoubt)
+	}
+}
+
+// The application still runs in step 1. It renames a file after the restore has listed it.
+func TestRestoreContinuesWhenALiveFileIsRenamed(t *testing.T) {
+	t.Parallel()
+	var mail string
+	j, _ := newBusyFile(t, "127.71.14.30", func() { _ = os.Rename(mail, mail+".seen") })
+	mail = j.Layout.Root + "/data/mail"
+	written := time.Now().Add(-59 * time.Minute)
+	must(t, errors.Join(os.WriteFile(mail, []byte("hello"), 0o644), os.Chtimes(mail, written, written)))
+
+	stop := func(context.Context) error { return nil }
+	_, err := j.run(t.Context(), []step{{stepFetch, j.prepareFiles}, {stepStop, stop},
+		{"choose again", j.prepareFiles}, {stepFiles, j.replaceFiles}})
+	must(t, err)
+	if got, _ := os.ReadFile(mail + ".seen"); string(got) != "hello" {
+		t.Errorf("the renamed file holds %q, want hello", got)
 	}
 }
 
