@@ -324,7 +324,8 @@ func (in installer) write(f cluster.FileVersion) (err error) {
 	return in.root.Rename(temp, name, true)
 }
 
-// makeParents creates the directories above a root, which a new host may lack.
+// makeParents creates the directories that no backup has: those above a root, which a new host may
+// lack, and those of a version. Below a user's directory, they get its owner and mode.
 func (in installer) makeParents(dir string) error {
 	if _, err := in.root.Stat(dir); !tree.IsMissing(err) {
 		return err
@@ -332,7 +333,18 @@ func (in installer) makeParents(dir string) error {
 	if err := in.makeParents(path.Dir(dir)); err != nil {
 		return err
 	}
-	return in.root.Create(dir, tree.Meta{Mode: fs.ModeDir | 0o755, UID: -1, GID: -1}, nil)
+	parent, err := in.root.Stat(path.Dir(dir))
+	if err != nil {
+		return err
+	}
+	meta := tree.Meta{Mode: fs.ModeDir | 0o755, UID: -1, GID: -1}
+	if parent.UID != 0 {
+		meta.Mode = fs.ModeDir | parent.Mode.Perm() | 0o700
+		if os.Geteuid() == 0 {
+			meta.UID, meta.GID = parent.UID, parent.GID
+		}
+	}
+	return in.root.Create(dir, meta, nil)
 }
 
 // owner returns this host's numbers for an owner. Only root can give files away.

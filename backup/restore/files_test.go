@@ -16,6 +16,7 @@ import (
 	"github.com/understudy-ha/understudy/backup"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
+	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/node/config"
 )
 
@@ -201,5 +202,28 @@ func TestExtractDoesNotFillTheDisk(t *testing.T) {
 	err = from.extractFiles(ctx, Extract{Dir: dir}, &Extracted{Files: dir + "/files"})
 	if failed := new(*os.PathError); !errors.Is(err, syscall.ENOSPC) || errors.As(err, failed) && (*failed).Op != "write to" {
 		t.Errorf("got %v, want a refusal before the disk is full", err)
+	}
+}
+
+// A version can lie in a directory that no backup has. The application must be able to use it.
+func TestInstallGivesAnUnknownDirectoryToTheOwnerAbove(t *testing.T) {
+	dir, from := t.TempDir(), stage(t.TempDir())
+	must(t, os.Mkdir(dir+"/mail", 0o700))
+	if os.Geteuid() == 0 {
+		must(t, os.Chown(dir+"/mail", 4711, 4712))
+	}
+	f := cluster.FileVersion{File: cluster.File{Path: "/mail/box/cur/1"}, Mode: 0o600}
+	must(t, os.WriteFile(from.file(f), nil, 0o600))
+	must(t, install(dir, backups.Changes{Write: []cluster.FileVersion{f}}, from, t.TempDir(), func(string) {}))
+
+	root, err := tree.Open(dir)
+	must(t, err)
+	defer root.Close()
+	want, err := root.Stat("mail")
+	must(t, err)
+	got, err := root.Stat("mail/box/cur")
+	must(t, err)
+	if got.Mode != want.Mode || got.UID != want.UID || got.GID != want.GID {
+		t.Errorf("got %v of %d:%d, want %v of %d:%d", got.Mode, got.UID, got.GID, want.Mode, want.UID, want.GID)
 	}
 }
