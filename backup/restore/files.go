@@ -325,7 +325,8 @@ func (in installer) write(f cluster.FileVersion) (err error) {
 }
 
 // makeParents creates the directories that no backup has: those above a root, which a new host may
-// lack, and those of a version. Below a user's directory, they get its owner and mode.
+// lack, and those of a version. Below a directory of a user, or one that a group may change, they
+// get its owner and mode.
 func (in installer) makeParents(dir string) error {
 	if _, err := in.root.Stat(dir); !tree.IsMissing(err) {
 		return err
@@ -338,8 +339,8 @@ func (in installer) makeParents(dir string) error {
 		return err
 	}
 	meta := tree.Meta{Mode: fs.ModeDir | 0o755, UID: -1, GID: -1}
-	if parent.UID != 0 {
-		meta.Mode = fs.ModeDir | parent.Mode.Perm() | 0o700
+	if parent.UID != 0 || parent.GID != 0 && parent.Mode&0o020 != 0 {
+		meta.Mode = fs.ModeDir | parent.Mode&tree.Permissions | 0o700
 		if os.Geteuid() == 0 {
 			meta.UID, meta.GID = parent.UID, parent.GID
 		}

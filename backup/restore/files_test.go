@@ -207,23 +207,29 @@ func TestExtractDoesNotFillTheDisk(t *testing.T) {
 
 // A version can lie in a directory that no backup has. The application must be able to use it.
 func TestInstallGivesAnUnknownDirectoryToTheOwnerAbove(t *testing.T) {
-	dir, from := t.TempDir(), stage(t.TempDir())
-	must(t, os.Mkdir(dir+"/mail", 0o700))
-	if os.Geteuid() == 0 {
-		must(t, os.Chown(dir+"/mail", 4711, 4712))
-	}
-	f := cluster.FileVersion{File: cluster.File{Path: "/mail/box/cur/1"}, Mode: 0o600}
-	must(t, os.WriteFile(from.file(f), nil, 0o600))
-	must(t, install(dir, backups.Changes{Write: []cluster.FileVersion{f}}, from, t.TempDir(), func(string) {}))
+	for name, above := range map[string]tree.Meta{
+		"a user's":  {Mode: 0o700, UID: 4711, GID: 4712},
+		"a group's": {Mode: 0o770, GID: 4712},
+		"sticky":    {Mode: 0o777 | os.ModeSticky, UID: 4711, GID: 4712},
+	} {
+		dir, from := t.TempDir(), stage(t.TempDir())
+		must(t, errors.Join(os.Mkdir(dir+"/mail", 0o700), os.Chmod(dir+"/mail", above.Mode)))
+		if os.Geteuid() == 0 {
+			must(t, os.Chown(dir+"/mail", above.UID, above.GID))
+		}
+		f := cluster.FileVersion{File: cluster.File{Path: "/mail/box/cur/1"}, Mode: 0o600}
+		must(t, os.WriteFile(from.file(f), nil, 0o600))
+		must(t, install(dir, backups.Changes{Write: []cluster.FileVersion{f}}, from, t.TempDir(), func(string) {}))
 
-	root, err := tree.Open(dir)
-	must(t, err)
-	defer root.Close()
-	want, err := root.Stat("mail")
-	must(t, err)
-	got, err := root.Stat("mail/box/cur")
-	must(t, err)
-	if got.Mode != want.Mode || got.UID != want.UID || got.GID != want.GID {
-		t.Errorf("got %v of %d:%d, want %v of %d:%d", got.Mode, got.UID, got.GID, want.Mode, want.UID, want.GID)
+		root, err := tree.Open(dir)
+		must(t, err)
+		t.Cleanup(root.Close)
+		want, err := root.Stat("mail")
+		must(t, err)
+		got, err := root.Stat("mail/box/cur")
+		must(t, err)
+		if got.Mode != want.Mode || got.UID != want.UID || got.GID != want.GID {
+			t.Errorf("%s: got %v of %d:%d, want %v of %d:%d", name, got.Mode, got.UID, got.GID, want.Mode, want.UID, want.GID)
+		}
 	}
 }
