@@ -106,7 +106,7 @@ func New(options Options) (*Handler, error) {
 		failsafe: h.failsafe, eligibility: h.eligibility, promoter: h.promoter}
 	h.elector = &elector{Options: o, state: state, view: view, db: db, task: task, background: h.background,
 		voter: h.voter, minority: h.minority, lastWrites: h.lastWrites}
-	h.handOver = &handOver{Options: o, state: state, view: view, db: db, units: units, lease: lease,
+	h.handOver = &handOver{Options: o, state: state, view: view, db: db, units: units, lease: lease, lock: h.lock,
 		voter: h.voter, elector: h.elector, lastWrites: h.lastWrites, wake: h.Wake, requests: make(chan request, 1)}
 	h.healer = &healer{Options: o, state: state, view: view, db: db, lease: lease, task: task,
 		eligibility: h.eligibility, lastWrites: h.lastWrites, handOver: h.handOver, progress: h.progress}

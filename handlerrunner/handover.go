@@ -93,6 +93,7 @@ type handOver struct {
 	db         *localDatabase
 	units      *appUnits
 	lease      *leaseKeeper
+	lock       *leaderLock
 	voter      *voter
 	elector    *elector
 	lastWrites *lastWrites
@@ -182,7 +183,7 @@ func (h *handOver) run(ctx context.Context, r request) error {
 	}
 	view, db, state := h.view.get(), h.db.cached(), h.state.get()
 	began, successors := time.Now(), h.successors(r)
-	// Stopping PostgreSQL fails the checks and frees the lock, so the key must say why before that.
+	// Stopping PostgreSQL fails the checks and can free the lock, so the key must say why before that.
 	// The driver must not wait for the answer beyond its lease.
 	try, cancel := context.WithTimeout(ctx, min(leaseTTL, sessionTTL(view, h.Node)))
 	defer cancel()
@@ -202,6 +203,8 @@ func (h *handOver) run(ctx context.Context, r request) error {
 		}
 		return fmt.Errorf("hand over: %w", err)
 	}
+	h.lock.handingOver.Store(true)
+	defer h.lock.handingOver.Store(false)
 	if err := h.db.fence(ctx, stopTimeout); err != nil {
 		return fmt.Errorf("hand over: %w", err)
 	}

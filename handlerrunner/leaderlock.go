@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -19,6 +20,9 @@ type leaderLock struct {
 	lease *leaseKeeper
 
 	undoneAt uint64 // the leader key's index in the last hand-over that markReady has undone
+
+	// handingOver is set once a hand-over stops PostgreSQL. The view may not show that yet.
+	handingOver atomic.Bool
 }
 
 func (l *leaderLock) ttl() time.Duration { return sessionTTL(l.view.get(), l.Node) }
@@ -175,7 +179,7 @@ func (l *leaderLock) armDeadman(until time.Time) {
 // lost makes the dead man's switch fire now. A successor is about to open, and the driver may be
 // waiting for a frozen server. A hand-over loses the lock by design, while it stops PostgreSQL.
 func (l *leaderLock) lost() {
-	if l.state.get().State == cluster.Active && !l.view.get().Leader.HandingOver {
+	if l.state.get().State == cluster.Active && !l.view.get().Leader.HandingOver && !l.handingOver.Load() {
 		l.armDeadman(time.Now())
 	}
 }
