@@ -154,12 +154,10 @@ func (l *lastWrites) judge(own election.Answer, c claim) (why string, err error)
 
 // mayWinIfFaster reports whether a claim was long in transit, and may win without that delay.
 func (l *lastWrites) mayWinIfFaster(own election.Answer, c claim) bool {
-	last := *c.LastWrite
-	if last.ClockError <= maxTransit {
+	if c.LastWrite.ClockError <= maxTransit {
 		return false
 	}
-	last.ClockError = -last.ClockError // gives the smallest possible difference between the clocks
-	c.LastWrite = &last
+	c.LastWrite = new(c.LastWrite.BestCase())
 	_, err := l.compare(own, c)
 	return err == nil
 }

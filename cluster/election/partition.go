@@ -111,6 +111,13 @@ type LastWrite struct {
 	ClockError time.Duration `json:"clock_error_ns,omitempty"`
 }
 
+// BestCase returns w so that its time in transit reduces the difference between the clocks, instead
+// of adding to it. It tells whether asking again can help, and must not decide a heal.
+func (w LastWrite) BestCase() LastWrite {
+	w.ClockError = -w.ClockError
+	return w
+}
+
 // Received sets ClockError from when the request was sent and the answer arrived. Both times are
 // read from the caller's monotonic clock.
 func (w LastWrite) Received(sent, arrived time.Time) LastWrite {
