@@ -222,7 +222,7 @@ func (h *Handler) step(ctx context.Context) {
 	}
 	if d.To == cluster.Promoting && o.Promotion == cluster.Yes {
 		try, cancel := context.WithTimeout(ctx, observeTimeout)
-		h.lease.bind(try) // only the checks end the wait for a server that has frozen since
+		h.lease.enforceChecks(try) // only the checks end the wait for a server that has frozen since
 		cancel()
 	}
 	h.actOn(ctx, d, o)

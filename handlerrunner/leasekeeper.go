@@ -33,14 +33,6 @@ const (
 	// restarts. A shorter gap may be a slow renewal. In a longer one, a Consul that works drops the
 	// session, and the standbys refuse to confirm.
 	outageTTLs = 2
-	// bindAfter is how long Consul must have been reachable before the session is bound to this
-	// node's checks. Until then its servers may learn of failures that are long over.
-	bindAfter = 15 * leaseTTL
-	// trustChecksAfter is how long after an outage of Consul the local agent's checks count again.
-	// An agent that was frozen takes all of them for expired.
-	trustChecksAfter = 3 * leaseTTL
-	// checkPoll is how often the checks are polled while the session is not bound to them.
-	checkPoll = 50 * time.Millisecond
 	// maxFailsafe is how long the lease continues while other nodes reach Consul and this one does
 	// not. After a partition, TCP's backoff can stall the agent's connection for that long. A longer
 	// TTL stretches it, because consul-watcher then repairs a broken link later.
@@ -72,7 +64,8 @@ func deadmanLead(ttl time.Duration) time.Duration {
 }
 
 // leaseKeeper renews the leader lock, and knows until when this node may accept writes. It counts
-// on the monotonic clock, from before each renewal was sent.
+// on the monotonic clock, from before each renewal was sent. leasechecks.go has how a failed check
+// ends the lease.
 type leaseKeeper struct {
 	log  *slog.Logger
 	wake func()               // called when the lease has ended, or may have to end
@@ -90,7 +83,7 @@ type leaseKeeper struct {
 	lost        func()                          // the lease has ended early
 	checkHealth func(ctx context.Context) error // wraps ErrCheckFailing if a check of this node fails
 
-	judging sync.Mutex // held by bind, and by ignoreChecks to keep bind out
+	enforcing sync.Mutex // held by enforceChecks, and by ignoreChecks to keep it out
 
 	mu          sync.Mutex
 	lease       Lease // nil before begin and after release
@@ -309,107 +302,6 @@ func (k *leaseKeeper) held() Lease {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.lease
-}
-
-// bind binds the session to this node's checks, once renewals have been undisturbed for bindAfter.
-// Until then it reads the checks itself, and ends the lease if one fails. In async it always does
-// that, and unbinds the session.
-func (k *leaseKeeper) bind(ctx context.Context) {
-	if !k.judging.TryLock() {
-		return
-	}
-	defer k.judging.Unlock()
-	async := k.async()
-	k.mu.Lock()
-	l, bound := k.lease, k.bound
-	needed := l != nil && !k.ending && (async || bound != cluster.Yes)
-	due, trusted := time.Since(k.disturbedAt) > bindAfter, time.Since(k.failsafeAt) > trustChecksAfter
-	k.mu.Unlock()
-	if !needed || !trusted {
-		return
-	}
-	if async {
-		due = false
-		if bound != cluster.No {
-			k.unbind(ctx, l)
-		}
-	}
-	err := k.checkHealth(ctx)
-	failing := errors.Is(err, ErrCheckFailing)
-	if err == nil && due {
-		err = l.Bind(ctx)
-	}
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if l != k.lease {
-		return
-	}
-	switch {
-	case failing:
-		k.ending, k.until = true, time.Time{}
-		k.stop()
-		if async {
-			k.lost()
-		}
-	case due && err == nil:
-		k.bound = cluster.Yes
-	case due:
-		k.bound, k.disturbedAt = cluster.Unknown, time.Now()
-	}
-	if err != nil {
-		k.log.Warn("the lock is not bound to this node's checks", "error", err, "epoch", k.epoch)
-	}
-}
-
-// unbind unbinds the session from this node's checks. The caller holds judging.
-func (k *leaseKeeper) unbind(ctx context.Context, l Lease) {
-	bound := cluster.No
-	if err := l.Unbind(ctx); err != nil {
-		bound = cluster.Unknown
-		k.log.Warn("the lock may still be bound to this node's checks", "error", err)
-	}
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if l == k.lease {
-		k.bound = bound
-	}
-}
-
-// ignoreChecks implements Handler.IgnoreChecks.
-func (k *leaseKeeper) ignoreChecks(ctx context.Context, do func(context.Context) error) error {
-	k.judging.Lock()
-	defer k.judging.Unlock()
-	if l := k.held(); l != nil {
-		k.unbind(ctx, l)
-	}
-	err := do(ctx)
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.disturbedAt = time.Now()
-	return err
-}
-
-// pollChecks wakes the driver when a check fails while the session is not bound. See bind.
-// In async it ends the lease itself, because the driver may hang.
-func (k *leaseKeeper) pollChecks(ctx context.Context) {
-	failing, pause := false, checkPoll
-	for wait.Sleep(ctx, pause) == nil {
-		k.mu.Lock()
-		bound := k.bound
-		k.mu.Unlock()
-		if bound == cluster.Yes {
-			failing, pause = false, tick
-			continue
-		}
-		before := failing
-		failing, pause = errors.Is(k.checkHealth(ctx), ErrCheckFailing), checkPoll
-		if failing && k.async() {
-			k.bind(ctx)
-		}
-		if failing && !before {
-			k.wake()
-		}
-	}
 }
 
 // release stops renewing and releases the lock. If Consul does not answer, the session expires.

@@ -304,7 +304,7 @@ func TestLeaseIsBound(t *testing.T) {
 		bindFor := func(d time.Duration, want int) {
 			t.Helper()
 			for range d / (100 * time.Millisecond) {
-				x.bind(t.Context())
+				x.enforceChecks(t.Context())
 				time.Sleep(100 * time.Millisecond)
 			}
 			if bound != want {
@@ -358,12 +358,12 @@ func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 		}
 		l.checkErr.Store(&ErrCheckFailing)
 		for range trustChecksAfter / ttl {
-			x.bind(t.Context())
+			x.enforceChecks(t.Context())
 			expectValid(t, x, true)
 			time.Sleep(ttl - ttl/renewals)
 		}
 		time.Sleep(ttl)
-		x.bind(t.Context())
+		x.enforceChecks(t.Context())
 		expectValid(t, x, false)
 		<-woken
 		x.release(t.Context())
@@ -378,19 +378,19 @@ func TestLeaseOutlastsAReloadOfTheAgent(t *testing.T) {
 		x, _ := startKeeper(l, time.Now())
 		defer x.stopRenewing()
 		time.Sleep(bindAfter + 1)
-		x.bind(t.Context())
+		x.enforceChecks(t.Context())
 		_ = x.ignoreChecks(t.Context(), func(ctx context.Context) error {
 			if l.unbound != 1 {
 				t.Error("the agent reloads while the session is bound")
 			}
 			l.checkErr.Store(&missing)
-			x.bind(ctx)
+			x.enforceChecks(ctx)
 			l.checkErr.Store(nil)
 			return nil
 		})
 		expectValid(t, x, true)
 		time.Sleep(bindAfter + 1)
-		if x.bind(t.Context()); bound != 2 {
+		if x.enforceChecks(t.Context()); bound != 2 {
 			t.Errorf("the session was bound %d times, want before and after the reload", bound)
 		}
 	})

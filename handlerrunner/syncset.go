@@ -64,7 +64,7 @@ func (s *syncSet) maintain(ctx context.Context, o cluster.Observation) error {
 	// After that time the lease may have ended, and the driver must react.
 	ctx, cancel := context.WithTimeout(ctx, lifetime(s.lock.ttl()))
 	defer cancel()
-	s.lease.bind(ctx)
+	s.lease.enforceChecks(ctx)
 	db, others := s.db.cached(), s.otherManagers(o.View)
 	if !slices.Equal(others, s.slots) || len(db.Standbys) < len(others) && time.Since(s.slotsAt) > slotsEvery {
 		if err := s.Postgres.EnsureSlots(ctx, o.LeaseEpoch.FencingToken(), others); err != nil {
