@@ -77,8 +77,8 @@ func (k *leaseKeeper) enforceChecks(ctx context.Context) {
 		k.recordBinding(l, l.Bind(ctx))
 	case plan.bind:
 		k.recordBinding(l, err)
-	case err != nil:
-		k.log.Warn("the lock is not bound to this node's checks", "error", err)
+	case err != nil && !errors.Is(err, context.Canceled):
+		k.log.Warn("checks not read; a failed one cannot end the lease", "error", err)
 	}
 }
 
@@ -95,7 +95,8 @@ func (k *leaseKeeper) endForCheck(l Lease, async bool, failure error) {
 	if async {
 		k.lost()
 	}
-	k.log.Warn("the lock is not bound to this node's checks", "error", failure, "epoch", k.epoch)
+	// This is no warning, because a hand-over fails the checks too.
+	k.log.Info("the lease ends, because a check fails", "detail", failure, "epoch", k.epoch)
 }
 
 // recordBinding records an attempt to bind l. After a failure, the next one waits for bindAfter.

@@ -1,7 +1,11 @@
 package handlerrunner
 
 import (
+	"context"
+	"log/slog"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -30,5 +34,29 @@ func TestPlanChecks(t *testing.T) {
 		if got != test.want {
 			t.Errorf("%s: got %+v, want %+v", name, got, test.want)
 		}
+	}
+}
+
+// In async the session is never bound, and every hand-over fails a check. Neither is a problem.
+func TestWarningsAboutChecksInAsync(t *testing.T) {
+	for answer, want := range map[error]string{
+		nil:                      "",
+		ErrCheckFailing:          "",
+		context.Canceled:         "",
+		context.DeadlineExceeded: "checks not read",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var log strings.Builder
+			l := &scriptedLease{renew: func(context.Context) error { return nil }}
+			x, _ := startKeeper(l, time.Now())
+			x.stopRenewing()
+			x.log = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+			x.async = func() bool { return true }
+			l.checkErr.Store(&answer)
+			x.enforceChecks(t.Context())
+			if got := log.String(); !strings.Contains(got, want) || want == "" && got != "" {
+				t.Errorf("after the answer %v the warnings are %q, want %q", answer, got, want)
+			}
+		})
 	}
 }
