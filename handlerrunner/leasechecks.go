@@ -18,7 +18,8 @@ const (
 	// node's checks. Until then its servers may learn of failures that are long over.
 	bindAfter = 15 * leaseTTL
 	// trustChecksAfter is how long after an outage of Consul the local agent's checks count again.
-	// An agent that was frozen takes all of them for expired.
+	// An agent that was frozen takes all of them for expired. A longer TTL stretches it, because
+	// it must outlast the gap between two failsafe confirmations.
 	trustChecksAfter = 3 * leaseTTL
 	// checkPoll is how often the checks are polled while the session is not bound to them.
 	checkPoll = 50 * time.Millisecond
@@ -28,6 +29,7 @@ const (
 type leaseStatus struct {
 	async          bool
 	bound          cluster.Tri
+	ttl            time.Duration
 	sinceDisturbed time.Duration // see leaseKeeper.disturbedAt
 	sinceFailsafe  time.Duration // see leaseKeeper.failsafeAt
 }
@@ -42,7 +44,7 @@ type checkPlan struct {
 // planChecks decides whether Consul or this node watches the checks.
 func planChecks(s leaseStatus) checkPlan {
 	switch {
-	case s.sinceFailsafe <= trustChecksAfter:
+	case s.sinceFailsafe <= stretched(trustChecksAfter, s.ttl):
 		return checkPlan{}
 	case s.async: // the lock must outlast the lease
 		return checkPlan{unbind: s.bound != cluster.No, read: true}
@@ -58,10 +60,10 @@ func (k *leaseKeeper) enforceChecks(ctx context.Context) {
 		return
 	}
 	defer k.enforcing.Unlock()
-	async := k.async()
+	async, ttl := k.async(), k.ttl()
 	k.mu.Lock()
 	l, ending := k.lease, k.ending
-	plan := planChecks(leaseStatus{async: async, bound: k.bound,
+	plan := planChecks(leaseStatus{async: async, bound: k.bound, ttl: ttl,
 		sinceDisturbed: time.Since(k.disturbedAt), sinceFailsafe: time.Since(k.failsafeAt)})
 	k.mu.Unlock()
 	if l == nil || ending || !plan.read {

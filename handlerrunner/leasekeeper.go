@@ -53,6 +53,9 @@ func lifetime(ttl time.Duration) time.Duration {
 	return time.Duration(float64(ttl) * leaseFactor)
 }
 
+// stretched lengthens d, a whole number of default TTLs, for a longer TTL. It never shortens d.
+func stretched(d, ttl time.Duration) time.Duration { return max(d, d/leaseTTL*ttl) }
+
 // deadmanTime is how long after its deadline the dead man's switch has killed PostgreSQL. Most of
 // that is consul-watcher's grace.
 const deadmanTime = 200 * time.Millisecond
@@ -221,7 +224,7 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 	r.aloneSince, r.gapSince = before.aloneSince, before.gapSince
 	try, cancel = context.WithTimeout(ctx, ttl/2)
 	defer cancel()
-	switch limit := max(maxFailsafe, maxFailsafe/leaseTTL*ttl); {
+	switch limit := stretched(maxFailsafe, ttl); {
 	case errors.Is(r.err, ErrSessionGone):
 		// Consul has lost the session, or has learned of a failed check. That failure may be over.
 		// Right after an outage of Consul the checks mean nothing, because all have expired.
