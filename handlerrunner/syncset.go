@@ -196,11 +196,11 @@ func (s *syncSet) publish(ctx context.Context, view cluster.View, set cluster.Sy
 	}
 	ok, err := s.Store.SetSync(ctx, lease.ID(), view.SyncIndex, set)
 	s.published = err == nil // the key has changed, so all earlier writes fail
-	if err == nil && !ok {
-		err = errSuperseded
-	}
 	if err != nil {
-		return fmt.Errorf("publish the sync set: %w", err)
+		return err
+	}
+	if !ok {
+		return fmt.Errorf("publish the sync set: %w", errSuperseded)
 	}
 	if was := view.Sync; was.Epoch != set.Epoch || was.K != set.K || !slices.Equal(was.Members, set.Members) {
 		s.Log.Info("sync set published", "epoch", set.Epoch, "members", set.Members, "k", set.K)
