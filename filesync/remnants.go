@@ -24,6 +24,9 @@ func (s *session) isRemnant(root *tree.Dir, name string, e *replica.Entry) bool 
 // holdsOnlyIgnored reports whether a directory is not empty, and has nothing to sync but
 // directories of the same kind. It enters no ignored directory and no other file system.
 func (s *session) holdsOnlyIgnored(root *tree.Dir, dir string) bool {
+	if isTooDeep(dir) {
+		return false
+	}
 	if info, err := root.Stat(dir); err != nil || !info.Mode.IsDir() || info.ID.Device != s.rootID.Device {
 		return false
 	}

@@ -3,12 +3,14 @@ package filesync
 import (
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"hash/fnv"
 	"io"
 	"maps"
 	"os"
 	"path"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -73,6 +75,14 @@ var errChanged = errors.New("it changed while it was being read")
 // maxFileSize is the limit of ext4. Other file systems let any user create a sparse file of
 // exabytes. The list of its blocks would not fit in memory.
 const maxFileSize = 16 << 40
+
+// maxDepth limits the elements of a name. Package tree opens each of them for every operation, so a
+// chain of thousands of directories would keep the scan from all other files for many minutes.
+const maxDepth = 256
+
+var errTooDeep = fmt.Errorf("it is more than %d levels deep", maxDepth)
+
+func isTooDeep(name string) bool { return strings.Count(name, "/") >= maxDepth }
 
 // maxRetries is how often one scan returns to a file after errChanged. A wait does not cover the
 // next scan. But a file that shrinks all the time must not keep this one from ending.
@@ -187,6 +197,8 @@ func (s *scan) visit(name string, flags scanFlags) error {
 	}
 	if stamp != 0 && len(name) > maxName {
 		err = syscall.ENAMETOOLONG
+	} else if stamp != 0 && isTooDeep(name) {
+		err = errTooDeep
 	}
 	if err == nil && info.Mode.IsDir() && s.isRemnant(s.root, name, old) {
 		s.remnants.Store(name, true)

@@ -254,6 +254,26 @@ func TestLongNamesDoNotMakeTheReportLong(t *testing.T) {
 	}
 }
 
+// Each name is opened one directory at a time, so the work grows with the square of the depth. A
+// chain of thousands of directories would keep the scan from all other files for many minutes.
+func TestADeepChainOfDirectoriesIsRefused(t *testing.T) {
+	_, a, b := pair(t)
+	a.sendTo(b)
+	b.stop() // it would take one level in each round
+	outside := t.TempDir()
+	deepest := "d" + strings.Repeat("/d", 255)
+	must(t, os.MkdirAll(filepath.Join(outside, deepest, "d/d"), 0o755))
+	must(t, os.Rename(filepath.Join(outside, "d"), a.path("d")))
+	if err := a.wait(time.Minute); !strings.HasSuffix(fmt.Sprint(err), "more than 256 levels deep") {
+		t.Errorf("the wait has returned %v", err)
+	}
+	if f := a.engine.folders[0]; !f.entry(deepest).IsDir() || f.entry(deepest+"/d").IsDir() {
+		t.Error("the index does not end at 256 levels")
+	}
+	must(t, os.RemoveAll(a.path(deepest+"/d")))
+	eventually(t, "the problem has ended", func() bool { return a.report().Problem == "" })
+}
+
 // Every wait scans the unreadable names again. Another wait must not succeed meanwhile.
 func TestALargeFileStaysUnreadableUntilItIsRead(t *testing.T) {
 	_, a, b := pair(t)
