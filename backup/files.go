@@ -191,8 +191,6 @@ func (w *walker) visit(parent *tree.Dir, base, name string) error {
 	}
 	info, err := parent.Stat(base)
 	switch file := filepath.Join(w.dir, name); {
-	case errors.Is(err, syscall.EINVAL): // it was a link a moment ago
-		return nil
 	case err != nil, !w.Covers(cluster.FilePath(name), info.Mode.IsDir()):
 		return err
 	case len(file) >= syscall.PathMax: // restic cannot save it, and the depth must have a limit

@@ -66,14 +66,33 @@ func (d *Dir) Stat(name string) (info Info, err error) {
 		if info = infoOf(&s); !info.IsSymlink() {
 			return nil
 		}
-		target := make([]byte, unix.PathMax)
-		n, err := unix.Readlinkat(dir, base, target)
-		if err == nil {
-			info.Target = string(target[:n])
-		}
-		return err
+		// Another link may take the name at any time, so owner and target come from one descriptor.
+		return withPath(dir, base, func(_ int, opened Info) error { info = opened; return nil })
 	})
 	return info, err
+}
+
+// withPath opens base in dir with O_PATH, even if it is a symbolic link, and calls do.
+func withPath(dir int, base string, do func(fd int, info Info) error) error {
+	fd, err := unix.Openat(dir, base, unix.O_PATH|noFollow, 0)
+	if err != nil {
+		return err
+	}
+	defer unix.Close(fd)
+	var s unix.Stat_t
+	if err := unix.Fstat(fd, &s); err != nil {
+		return err
+	}
+	info := infoOf(&s)
+	if info.IsSymlink() {
+		target := make([]byte, unix.PathMax)
+		n, err := unix.Readlinkat(fd, "", target)
+		if err != nil {
+			return err
+		}
+		info.Target = string(target[:n])
+	}
+	return do(fd, info)
 }
 
 // StatFile describes an open file, whatever has happened to its name.
@@ -116,7 +135,7 @@ func (d *Dir) Create(name string, m Meta, fill func(*os.File) error) error {
 		if err != nil {
 			return err
 		}
-		return d.chownIf(name, m.UID, m.GID, Info.IsSymlink)
+		return d.finishLink(name, m)
 	}
 	return d.Beside(name, func(d *Dir) error {
 		foreignACL, err := d.inheritsForeignACL(name, m.UID)
@@ -143,6 +162,11 @@ func (d *Dir) createFile(name string, m Meta, fill func(*os.File) error, foreign
 		err = setMeta(f, m, foreignACL)
 	}
 	return errors.Join(err, f.Close())
+}
+
+// finishLink sets the owner of a new symbolic link. Another user's link may have taken its name.
+func (d *Dir) finishLink(name string, m Meta) error {
+	return d.chownIf(name, m.UID, m.GID, func(i Info) bool { return i.IsSymlink() && i.Target == m.Target })
 }
 
 // finishDir sets the Meta of a new directory. Another user's directory may have taken its name.
@@ -206,24 +230,16 @@ func (d *Dir) Chown(name string, seen Info, uid, gid int) error {
 
 func (d *Dir) chownIf(name string, uid, gid int, expected func(Info) bool) error {
 	return d.at("chown", name, func(dir int, base string) error {
-		fd, err := unix.Openat(dir, base, unix.O_PATH|noFollow, 0)
-		if err != nil {
-			return err
-		}
-		defer unix.Close(fd)
-		var s unix.Stat_t
-		if err := unix.Fstat(fd, &s); err != nil {
-			return err
-		}
-		info := infoOf(&s)
-		if !expected(info) {
-			return ErrReplaced
-		}
-		err = unix.Fchownat(fd, "", uid, gid, unix.AT_EMPTY_PATH)
-		if err != nil || info.IsSymlink() || !isForeign(info.UID, uid) {
-			return err
-		}
-		return removeACLs(fd, info.Mode.IsDir())
+		return withPath(dir, base, func(fd int, info Info) error {
+			if !expected(info) {
+				return ErrReplaced
+			}
+			err := unix.Fchownat(fd, "", uid, gid, unix.AT_EMPTY_PATH)
+			if err != nil || info.IsSymlink() || !isForeign(info.UID, uid) {
+				return err
+			}
+			return removeACLs(fd, info.Mode.IsDir())
+		})
 	})
 }
 

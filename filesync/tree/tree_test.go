@@ -1,8 +1,10 @@
 package tree
 
 import (
+	"context"
 	"errors"
 	"os"
+	"sync"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -64,7 +66,8 @@ func TestSyncSkipsSpecialFiles(t *testing.T) {
 func TestAFileThatTakesANameIsNotChanged(t *testing.T) {
 	dir := t.TempDir()
 	d, err := Open(dir)
-	if err = errors.Join(err, os.WriteFile(dir+"/x", nil, 0o600), os.WriteFile(dir+"/key", nil, 0o600)); err != nil {
+	if err = errors.Join(err, os.WriteFile(dir+"/x", nil, 0o600), os.WriteFile(dir+"/key", nil, 0o600),
+		os.Symlink("/etc/shadow", dir+"/link")); err != nil {
 		t.Fatal(err)
 	}
 	defer d.Close()
@@ -76,7 +79,8 @@ func TestAFileThatTakesANameIsNotChanged(t *testing.T) {
 	for name, err := range map[string]error{
 		"change":          d.SetMetaOf("x", seen, meta),
 		"chown":           d.Chown("x", seen, -1, -1),
-		"a new link":      d.chownIf("x", -1, -1, Info.IsSymlink),
+		"a new link":      d.finishLink("x", meta),
+		"another target":  d.finishLink("link", Meta{UID: -1, GID: -1, Target: "/etc/shadow.d"}),
 		"a new directory": d.finishDir(".", meta, false),
 	} {
 		if !errors.Is(err, ErrReplaced) {
@@ -145,5 +149,33 @@ func TestACopyLeavesTheReserveFree(t *testing.T) {
 	defer to.Close()
 	if err := Copy(to, from); !errors.Is(err, unix.ENOSPC) {
 		t.Errorf("a copy that takes the whole disk returns %v", err)
+	}
+}
+
+// A link of root must not get the target of a link that the application swaps for it. A standby, a
+// version or a backup would then have a link of root to that target.
+func TestALinkHasTheOwnerOfItsTarget(t *testing.T) {
+	dir := t.TempDir()
+	d, err := Open(dir)
+	if err = errors.Join(err, os.Symlink("a", dir+"/a"), os.Symlink("b", dir+"/b")); err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+	a, err := d.Stat("a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	var swapping sync.WaitGroup
+	defer swapping.Wait()
+	defer stop()
+	swapping.Go(func() {
+		for ctx.Err() == nil && d.Exchange("a", "b") == nil {
+		}
+	})
+	for range 200_000 {
+		if info, err := d.Stat("a"); err != nil || (info.ID == a.ID) != (info.Target == "a") {
+			t.Fatalf("the inode %d has the target %q: %v", info.ID.Inode, info.Target, err)
+		}
 	}
 }
