@@ -16,6 +16,7 @@ import (
 //
 // That goes for new names too. Such a file would pass for an upload if the node's term is open, or
 // if the node is promoted. It would then undo an overwrite or a removal that the node has missed.
+// So would a file that the active node has merged.
 
 // pendingKey names the bucket of the pending entries. The next save removes it.
 var pendingKey = []byte("pending")
@@ -23,7 +24,7 @@ var pendingKey = []byte("pending")
 // notePending stores the entries of the jobs that need it. The caller holds writing.
 func (s *session) notePending(jobs []*job) error {
 	jobs = slices.DeleteFunc(slices.Clone(jobs), func(j *job) bool {
-		return j.err != nil || j.Action != replica.Follow || j.temp == "" || j.New.IsDir()
+		return j.err != nil || j.temp == "" || j.New.IsDir()
 	})
 	if len(jobs) == 0 {
 		return nil

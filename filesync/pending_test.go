@@ -8,19 +8,24 @@ import (
 	"time"
 )
 
-// crashWhileTaking stops a standby between the rename of a new content and its entry in the index.
+// crashWhileTaking stops a node between the rename of a new content and its entry in the index.
 func (s *testNode) crashWhileTaking(from *testNode, name, text string, write func()) {
+	s.crashInStep(from, write, func() bool {
+		temps, _ := filepath.Glob(s.path(tempMark + "*"))
+		return len(temps) == 1 && describe(temps[0]) == text
+	}, func() bool { return describe(s.path(name)) == text })
+}
+
+// crashInStep stops a node between a change on its disk and the entry in the index.
+func (s *testNode) crashInStep(from *testNode, write func(), isPrepared, isOnDisk func() bool) {
 	session, _ := s.engine.folders[0].state()
 	session.writing.Lock()
 	write()
-	eventually(s.t, "the temporary file is complete", func() bool {
-		temps, _ := filepath.Glob(s.path(tempMark + "*"))
-		return len(temps) == 1 && describe(temps[0]) == text
-	})
+	eventually(s.t, "the step is prepared", isPrepared)
 	from.stop()
 	session.generations.mu.Lock()
 	session.writing.Unlock()
-	eventually(s.t, "the file has its name", func() bool { return describe(s.path(name)) == text })
+	eventually(s.t, "the disk has the change", isOnDisk)
 	session.index.close()
 	session.generations.mu.Unlock()
 	s.stop()
@@ -95,6 +100,31 @@ func TestACrashOfAFormerActiveNodeBringsNoRemovedFileBack(t *testing.T) {
 	a.boot()
 	a.run()
 	b.sendTo(a)
+	if onA, onB := a.contents(), b.contents(); len(onA) != 1 || len(onB) != 1 {
+		t.Errorf("after the removal, a has %q, and b has %q", onA, onB)
+	}
+}
+
+// b crashes while it merges a file, and is replaced. The file must not pass for an upload on b.
+func TestACrashDuringAMergeBringsNoRemovedFileBack(t *testing.T) {
+	st, a, b := pair(t)
+	a.stop()
+	a.opts.LateWrites = time.Hour
+	a.run()
+	a.write("other", "stays")
+	a.sendTo(b)
+	st.activate("b", 2)
+	inSync(t, 2, a, b)
+	b.crashWhileTaking(a, "doc", "secret", func() { a.write("doc", "secret") })
+
+	st.activate("a", 3)
+	a.run()
+	a.sendTo()
+	must(t, os.Remove(a.path("doc")))
+	a.sendTo()
+	b.boot()
+	b.run()
+	a.sendTo(b)
 	if onA, onB := a.contents(), b.contents(); len(onA) != 1 || len(onB) != 1 {
 		t.Errorf("after the removal, a has %q, and b has %q", onA, onB)
 	}
