@@ -1,6 +1,7 @@
 package filesync
 
 import (
+	"cmp"
 	"path"
 	"slices"
 
@@ -16,7 +17,8 @@ import (
 //
 // That goes for new names too. Such a file would pass for an upload if the node's term is open, or
 // if the node is promoted. It would then undo an overwrite or a removal that the node has missed.
-// So would a file that the active node has merged.
+// So would a file that the active node has merged, or one that has only got a new mode, owner or
+// time.
 
 // pendingKey names the bucket of the pending entries. The next save removes it.
 var pendingKey = []byte("pending")
@@ -24,7 +26,7 @@ var pendingKey = []byte("pending")
 // notePending stores the entries of the jobs that need it. The caller holds writing.
 func (s *session) notePending(jobs []*job) error {
 	jobs = slices.DeleteFunc(slices.Clone(jobs), func(j *job) bool {
-		return j.err != nil || j.temp == "" || j.New.IsDir()
+		return j.err != nil || j.temp == "" && j.change() != metaChange || j.New.IsDir()
 	})
 	if len(jobs) == 0 {
 		return nil
@@ -33,15 +35,15 @@ func (s *session) notePending(jobs []*job) error {
 		b, err := tx.CreateBucketIfNotExists(pendingKey)
 		for i := 0; err == nil && i < len(jobs); i++ {
 			e := *jobs[i].New
-			e.Stamp, e.Inode, e.Unknown = unknownStamp, jobs[i].made.Inode, jobs[i].owner.unknown
+			e.Stamp, e.Unknown = unknownStamp, jobs[i].owner.unknown
+			e.Inode = cmp.Or(jobs[i].made.Inode, jobs[i].Old.Inode)
 			err = saveEntry(b, &e)
 		}
 		return err
 	})
 }
 
-// commitPending commits the pending entries whose files have got their names. The next scan reads
-// those files.
+// commitPending commits the pending entries that the disk has. The next scan reads those files.
 func (s *session) commitPending() error {
 	pending, err := s.index.loadFrom(pendingKey)
 	if err != nil || len(pending) == 0 {
@@ -52,17 +54,23 @@ func (s *session) commitPending() error {
 		return err
 	}
 	defer root.Close()
-	var renamed []*replica.Entry
-	dirs := map[string]bool{}
+	var installed []*replica.Entry
+	touched := map[string]bool{}
 	for _, e := range pending {
-		if info, err := root.Stat(e.Name); err == nil && isPendingFile(info, e) {
-			renamed, dirs[path.Dir(e.Name)] = append(renamed, e), true
+		info, err := root.Stat(e.Name)
+		inPlace := e.Kind == replica.File && e.Inode == s.entry(e.Name).Inode
+		switch {
+		case err != nil || !isPendingFile(info, e):
+		case !inPlace:
+			installed, touched[path.Dir(e.Name)] = append(installed, e), true
+		case hasModeAndOwner(info, e.Mode, s.engine.owners.resolve(e.Owner)):
+			installed, touched[e.Name] = append(installed, e), true
 		}
 	}
-	if err := s.syncChanges(root, dirs); err != nil {
+	if err := s.syncChanges(root, touched); err != nil {
 		return err
 	}
-	return s.decide(func(*replica.Replica) []*replica.Entry { return renamed })
+	return s.decide(func(*replica.Replica) []*replica.Entry { return installed })
 }
 
 // isPendingFile also compares the time, because another file can reuse an inode.
@@ -71,4 +79,9 @@ func isPendingFile(info tree.Info, e *replica.Entry) bool {
 		return info.Target == e.Data
 	}
 	return info.ID.Inode == e.Inode && clampedUnixNano(info.ModTime) == e.ModTime
+}
+
+func hasModeAndOwner(info tree.Info, mode uint32, owner localOwner) bool {
+	isOwner := owner.uid < 0 || info.UID == owner.uid && info.GID == owner.gid
+	return isOwner && uint32(info.Mode&tree.Permissions) == mode
 }

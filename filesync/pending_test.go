@@ -6,6 +6,9 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/filesync/versions"
 )
 
 // crashWhileTaking stops a node between the rename of a new content and its entry in the index.
@@ -163,5 +166,53 @@ func TestANewFileFromBeforeACrashUndoesNoConfirmedChange(t *testing.T) {
 				t.Errorf("both nodes have %q, want %q", got, want)
 			}
 		})
+	}
+}
+
+// b crashes while it takes a new mode and time, and is promoted. That change must not pass for a
+// write on b, and undo what c has confirmed since.
+func TestAModeFromBeforeACrashUndoesNoConfirmedChange(t *testing.T) {
+	st, a, b, c := trio(t)
+	a.write("doc", "first")
+	a.sendTo(b, c)
+	b.crashInStep(a, func() {
+		later := time.Now().Add(time.Hour)
+		must(t, os.WriteFile(a.path("doc.ignored"), []byte("first"), 0o600))
+		must(t, os.Chtimes(a.path("doc.ignored"), later, later))
+		must(t, os.Rename(a.path("doc.ignored"), a.path("doc")))
+	}, func() bool { return len(b.kept(versions.Touched, "doc")) > 0 }, func() bool {
+		info, err := os.Stat(b.path("doc"))
+		return err == nil && info.ModTime().After(time.Now())
+	})
+	a.run()
+	a.write("doc", "confirmed")
+	a.sendTo(c)
+	a.stop()
+
+	st.activate("b", 2)
+	b.run()
+	b.sendTo(c)
+	if got := b.contents(); !maps.Equal(got, map[string]string{"doc": "confirmed"}) {
+		t.Errorf("b has %q", got)
+	}
+}
+
+// A crash may come before the change. The file has its inode and its time in both cases.
+func TestAPendingModeOrOwnerMustBeOnTheDisk(t *testing.T) {
+	info := tree.Info{Meta: tree.Meta{Mode: 0o600, UID: 1, GID: 2}}
+	for _, test := range []struct {
+		mode  uint32
+		owner localOwner
+		want  bool
+	}{
+		{0o600, localOwner{uid: 1, gid: 2}, true},
+		{0o600, localOwner{uid: -1, gid: -1}, true},
+		{0o644, localOwner{uid: 1, gid: 2}, false},
+		{0o600, localOwner{uid: 3, gid: 2}, false},
+		{0o600, localOwner{uid: 1, gid: 3}, false},
+	} {
+		if got := hasModeAndOwner(info, test.mode, test.owner); got != test.want {
+			t.Errorf("%+v: got %v", test, got)
+		}
 	}
 }
