@@ -59,6 +59,8 @@ func (a *archiver) step(ctx context.Context) (err error) {
 	if !a.isActive(epoch) || db.Primary != cluster.Yes || seen.view.Leader.Timeline != branch.Timeline {
 		return err
 	}
+	ctx, stop := a.untilElection(ctx, epoch)
+	defer stop()
 	if err == nil {
 		err = a.archive(ctx, epoch, branch, db.Position.LSN)
 	}
@@ -66,6 +68,17 @@ func (a *archiver) step(ctx context.Context) (err error) {
 		_ = a.publish(ctx, epoch, func(archive *backups.Archive) { archive.Problem = problem }) // or the next step does
 	}
 	return err
+}
+
+// untilElection returns a context that ends when a later epoch begins. A copy that is slow or hangs
+// must not continue beside the successor's copy of the same segment.
+func (a *archiver) untilElection(ctx context.Context, epoch cluster.Epoch) (context.Context, context.CancelFunc) {
+	ctx, stop := context.WithCancel(ctx)
+	go func() {
+		defer stop()
+		_ = wait.Until(ctx, tick/10, func() (bool, error) { return a.seen.Load().view.Leader.Epoch > epoch, nil })
+	}()
+	return ctx, stop
 }
 
 // keep moves the slot up to the end of the archive.

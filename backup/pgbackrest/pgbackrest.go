@@ -276,7 +276,24 @@ func (r *Repository) Delete(ctx context.Context, id string) error {
 // Push copies a WAL segment or a history file to the archive. It succeeds if the archive has that
 // file already, and fails if the archive's has other content.
 func (r *Repository) Push(ctx context.Context, file string) error {
-	return r.write(ctx, command.Op{Label: "archive " + filepath.Base(file), Argv: []string{"archive-push", giveUpSoon, file}})
+	label := "archive " + filepath.Base(file)
+	if err := r.removePartialCopy(ctx, label, filepath.Base(file)); err != nil {
+		return err
+	}
+	return r.write(ctx, command.Op{Label: label, Argv: []string{"archive-push", giveUpSoon, file}})
+}
+
+// removePartialCopy removes the temporary file of a segment from a directory. Its name is the same
+// on all nodes, and a former active node may still have it open. pgBackRest would reuse and rename
+// that file. The late writes of that node have another salt, so they would damage the segment.
+func (r *Repository) removePartialCopy(ctx context.Context, label, name string) error {
+	if r.S3 != nil || strings.HasSuffix(name, ".history") { // a history takes a single write
+		return nil
+	}
+	const script = `rm -f -- "$0"/*/"$1"/"$2"-*.pgbackrest.tmp`
+	_, err := r.User.Run(ctx, command.Op{Label: label, Writable: []string{r.Path},
+		Argv: []string{"/bin/sh", "-c", script, filepath.Join(r.Path, "archive", stanza), fmt.Sprintf("%.16s", name), name}})
+	return err
 }
 
 // Verify reads all backups and all WAL, and checks their checksums.
