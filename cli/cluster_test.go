@@ -38,6 +38,14 @@ func TestVotersHintNamesTheSilentVoters(t *testing.T) {
 	}
 }
 
+// The probes use only the API's port. A firewall on Consul's ports looks like lost data to them.
+func TestVotersHintNamesConsulsPorts(t *testing.T) {
+	v := cluster.VerdictReport{Verdict: cluster.Majority, Reached: []string{"a", "b"}}
+	if err := withVotersHint(registry.ErrUnavailable, v); !strings.Contains(err.Error(), "ports 8300") {
+		t.Error(err)
+	}
+}
+
 func TestVotersHintNamesAnUnusableLeader(t *testing.T) {
 	v := cluster.VerdictReport{Verdict: cluster.Majority, Reached: []string{"a", "b"}, UnusableLeader: "c"}
 	for _, cause := range []error{registry.ErrUnavailable, context.DeadlineExceeded} {

@@ -163,7 +163,8 @@ func withVotersHint(err error, v cluster.VerdictReport) error {
 		silent = ", but Consul may count the vote of a removed node, so start " + strings.Join(v.Missing, " and ") + " too"
 	}
 	return fmt.Errorf("%w\nMost voters answer (%s)%s. Check 'systemctl status understudy-consul' on them. "+
-		"If it runs there, restart it on one after the other. "+
+		"If it runs there, check ports 8300 and 8301 between them, in both directions. "+
+		"Then restart it on one after the other. "+
 		"If that does not help, see \"Consul's data was deleted\" in docs/guides/troubleshooting.md", err, strings.Join(v.Reached, ", "), silent)
 }
 
