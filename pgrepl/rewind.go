@@ -9,14 +9,19 @@ import (
 	"fmt"
 	"net"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/pinned"
 )
+
+// divergedAt matches the line in which pg_rewind names the fork.
+var divergedAt = regexp.MustCompile(`servers diverged at WAL location (\S+)`)
 
 // Rewind runs pg_rewind on a data directory that has diverged from a primary, and configures it to
 // follow that primary. The server must be stopped; if it crashed, pg_rewind recovers it first. Use
@@ -41,7 +46,8 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	if err := cp.checkBeforeRewind(ctx, from); err != nil {
 		return err
 	}
-	if err := cp.ensureCheckpoint(ctx, from); err != nil {
+	oldestWAL, err := cp.prepareSource(ctx, from)
+	if err != nil {
 		return err
 	}
 	if err := cp.archivePending(ctx, progress); err != nil {
@@ -61,8 +67,11 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 	argv := []string{cp.cfg.bin("pg_rewind"), "--target-pgdata=" + cp.cfg.DataDir, "--config-file=" + cp.cfg.ConfigFile,
 		"--source-server=" + cp.cfg.conninfo(from, setting{"dbname", "postgres"}, setting{"application_name", copyApp}), "--progress"}
 	progress("rewinding to " + from.String())
-	idle, sameTimeline := false, false
+	idle, sameTimeline, lacksWAL := false, false, false
 	line := func(text string) {
+		if fork := divergedAt.FindStringSubmatch(text); fork != nil {
+			lacksWAL = lsnOrZero(fork[1]) < oldestWAL
+		}
 		idle = idle || strings.Contains(text, "no rewind required")
 		sameTimeline = sameTimeline || strings.Contains(text, "on the same timeline")
 		progress(text)
@@ -75,6 +84,10 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 		// The caller has seen the WAL diverge. If pg_rewind sees a single timeline, this is a
 		// timeline collision.
 		return fmt.Errorf("pg_rewind finds nothing to rewind in a directory that has diverged")
+	}
+	if lacksWAL && !idle {
+		// pg_rewind does not notice this. The server would start, and wait for that WAL.
+		return errors.New("the source no longer has the WAL that follows the fork")
 	}
 	if err := cp.user.writeFile(signal, "", 0o600); err != nil {
 		return err
@@ -168,15 +181,27 @@ func (cp *Copier) querySource(ctx context.Context, from Upstream) (src source, e
 	return src, nil
 }
 
-// ensureCheckpoint takes a checkpoint on the source if its pg_control still shows an old timeline.
-// It uses an ordinary session, as pg_rewind will. So a source that has none left refuses the rewind
-// before the data directory changes.
-func (cp *Copier) ensureCheckpoint(ctx context.Context, from Upstream) error {
+// prepareSource ensures the source's checkpoint, and returns where its WAL begins. It uses an
+// ordinary session, as pg_rewind will. So a source that has none left refuses the rewind before the
+// data directory changes.
+func (cp *Copier) prepareSource(ctx context.Context, from Upstream) (wal.LSN, error) {
 	c, err := cp.connectUpstream(ctx, from, "off")
 	if err != nil {
-		return err
+		return 0, err
 	}
 	defer discard(c)
+	if err := ensureCheckpoint(ctx, c); err != nil {
+		return 0, err
+	}
+	start, _, err := walStart(ctx, c)
+	if err != nil {
+		return 0, fmt.Errorf("list the source's WAL: %w", err)
+	}
+	return start, nil
+}
+
+// ensureCheckpoint takes a checkpoint on the source if its pg_control still shows an old timeline.
+func ensureCheckpoint(ctx context.Context, c *pgx.Conn) error {
 	var standby, current bool
 	const query = `select pg_is_in_recovery(), case when pg_is_in_recovery() then true else
 		timeline_id = ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end from pg_control_checkpoint()`
