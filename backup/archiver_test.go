@@ -3,6 +3,7 @@ package backup
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -51,6 +53,7 @@ func newActiveNode(t *testing.T, address string, opts ...pgtest.Option) *activeN
 
 	n := &activeNode{repo: repositoryOf(t, db, pgtest.Dir(t)), db: db, conn: conn}
 	n.archiver = &archiver{runner: &runner{host: n.repo.host, self: "a", reg: registrytest.Start(t, address).Client(), pg: pg}}
+	n.peers, n.host.Log = api.NewClient(nil), slog.New(slog.DiscardHandler) // no API answers
 	n.task = task{progress: func(string) {}, view: cluster.View{Nodes: map[string]cluster.Node{"a": {Name: "a", Kind: cluster.Manager}},
 		Leader: cluster.Leader{Node: "a", Epoch: 2, Timeline: 2, Held: true, Ready: true}}}
 	n.execute(t, "select pg_promote()")

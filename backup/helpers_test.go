@@ -15,7 +15,13 @@ import (
 	"github.com/understudy-ha/understudy/pgrepl/pgtest"
 )
 
-func TestMain(m *testing.M) { os.Exit(pgtest.Main(m)) }
+func TestMain(m *testing.M) {
+	if socket := os.Getenv(TunnelVariable); socket != "" {
+		_ = Tunnel(socket, os.Args[len(os.Args)-1]) // pgBackRest reports an early end
+		return
+	}
+	os.Exit(pgtest.Main(m))
+}
 
 const day = 24 * time.Hour
 

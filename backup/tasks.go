@@ -119,8 +119,9 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 		}
 	})
 	var primary *pgbackrest.Primary
-	if active := t.active(); active.Name != r.self {
-		dataDir, err := r.askDataDir(ctx, active)
+	active := t.active()
+	// The active node itself can do without an answer, unless a standby's session has the lock.
+	if dataDir, err := r.beginBackup(ctx, active); active.Name != r.self {
 		if err != nil {
 			return "", fmt.Errorf("ask %s for its data directory: %w", active.Name, err)
 		}

@@ -42,15 +42,18 @@ func Tunnel(socket, command string) error {
 	return nil
 }
 
-// askDataDir asks the active node itself, because a witness can forge whatever is in Consul.
-func (r *runner) askDataDir(ctx context.Context, active cluster.Node) (string, error) {
+// beginBackup has the active node end the sessions of former backups, and returns its data
+// directory. That comes from the node itself, because a witness can forge whatever is in Consul.
+func (r *runner) beginBackup(ctx context.Context, active cluster.Node) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
 	session, err := r.peers.BackupSession(ctx, active)
 	if err != nil {
 		return "", err
 	}
 	defer session.Close()
 	defer context.AfterFunc(ctx, func() { session.Close() })()
-	return pgbackrest.AskDataDir(session)
+	return pgbackrest.Begin(session)
 }
 
 // openTunnel serves the socket, and enters the program in primary.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"sync"
 
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/pinned"
@@ -15,23 +16,46 @@ import (
 // SessionVersion changes when Serve no longer works with the standbys of an earlier release.
 const SessionVersion = "2"
 
-// dataDirRequest is the line that asks Serve for the data directory.
+// dataDirRequest is the line that Begin sends.
 const dataDirRequest = "data-directory\n"
+
+// Sessions serves the standbys on the primary's host.
+type Sessions struct {
+	User  command.Runner // PostgreSQL's
+	Local Server
+
+	running sync.Map // from a session's channel, which closes at its end, to its cancel function
+}
 
 // Serve runs pgBackRest on the primary's host for a standby that takes a backup. line is the
 // command that ssh would get, and conn carries pgBackRest's own protocol. It also answers
-// AskDataDir.
-func Serve(ctx context.Context, user command.Runner, local Server, line string, conn *os.File) error {
+// Begin.
+func (s *Sessions) Serve(ctx context.Context, line string, conn *os.File) error {
 	if line == dataDirRequest {
-		_, err := fmt.Fprintln(conn, local.DataDir)
+		s.endAll()
+		_, err := fmt.Fprintln(conn, s.Local.DataDir)
 		return err
 	}
-	argv, err := remoteCommand(local, line)
+	argv, err := remoteCommand(s.Local, line)
 	if err != nil {
 		return err
 	}
-	_, err = user.Run(ctx, command.Op{Label: "serve a backup", Argv: argv, Env: pinned.Env(), In: conn, Out: conn})
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	ended := make(chan struct{})
+	defer close(ended)
+	s.running.Store(ended, cancel)
+	defer s.running.Delete(ended)
+	_, err = s.User.Run(ctx, command.Op{Label: "serve a backup", Argv: argv, Env: pinned.Env(), In: conn, Out: conn})
 	return err
+}
+
+// endAll returns when the running sessions have ended, and so have released pgBackRest's lock.
+func (s *Sessions) endAll() {
+	for ended, cancel := range s.running.Range {
+		cancel.(context.CancelFunc)()
+		<-ended.(chan struct{})
+	}
 }
 
 var (
@@ -63,8 +87,10 @@ func remoteCommand(local Server, line string) ([]string, error) {
 // dataDirReply matches a path that stays one word in pgBackRest's command for ssh.
 var dataDirReply = regexp.MustCompile(`^(/[^"[:cntrl:]]*)\n$`)
 
-// AskDataDir returns the data directory of the host that serves a new session.
-func AskDataDir(session io.ReadWriter) (string, error) {
+// Begin announces a backup to the host that serves a new session, and returns its data directory.
+// That host first ends the sessions of former backups. A standby that has frozen or lost power
+// would otherwise keep pgBackRest's lock there.
+func Begin(session io.ReadWriter) (string, error) {
 	if _, err := io.WriteString(session, dataDirRequest); err != nil {
 		return "", err
 	}

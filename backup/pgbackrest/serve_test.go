@@ -6,8 +6,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-
-	"github.com/understudy-ha/understudy/internal/command"
 )
 
 // sent is what pgBackRest 2.45 gives to ssh, with a place for more.
@@ -26,7 +24,7 @@ func serve(t *testing.T, local Server, line string) (string, error) {
 	}
 	caller, session := os.NewFile(uintptr(fds[0]), "caller"), os.NewFile(uintptr(fds[1]), "session")
 	defer caller.Close()
-	err = Serve(t.Context(), command.Runner{}, local, line, session)
+	err = (&Sessions{Local: local}).Serve(t.Context(), line, session)
 	session.Close()
 	reply, _ := io.ReadAll(caller)
 	return string(reply), err
@@ -52,13 +50,13 @@ func TestSessionUsesOnlyLocalPaths(t *testing.T) {
 	}
 }
 
-func TestAskDataDir(t *testing.T) {
+func TestBeginReturnsTheDataDir(t *testing.T) {
 	for dir, valid := range map[string]bool{"/var/lib/my data": true, "": false, "data": false, "/a\t--b": false, "/a\nb": false, `/a" --b`: false} {
 		reply, err := serve(t, Server{DataDir: dir}, dataDirRequest)
 		if err != nil {
 			t.Fatal(err)
 		}
-		got, err := AskDataDir(struct {
+		got, err := Begin(struct {
 			io.Reader
 			io.Writer
 		}{strings.NewReader(reply), io.Discard})

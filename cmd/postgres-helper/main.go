@@ -4,7 +4,6 @@ package main
 
 import (
 	"context"
-	"os"
 	"sync"
 	"time"
 
@@ -50,10 +49,8 @@ func run(ctx context.Context, host *node.Host) error {
 	}
 	local := pgbackrest.Server{DataDir: pg.DataDir, SocketDir: pg.SocketDir, Port: pg.Port, Role: pgrepl.AdminRole}
 	s := helper.Server{Postgres: pg, Divergence: host.Layout.Divergence(), Log: host.Log,
-		StartFiles: []string{host.Layout.Config, host.Layout.Membership()},
-		BackupSession: func(ctx context.Context, line string, conn *os.File) error {
-			return pgbackrest.Serve(ctx, user, local, line, conn)
-		}}
+		StartFiles:    []string{host.Layout.Config, host.Layout.Membership()},
+		BackupSession: (&pgbackrest.Sessions{User: user, Local: local}).Serve}
 	guard := addressGuard{
 		lacksAddress: func() bool { return node.LacksAddress(host.Record.Node.Address) },
 		observe:      pg.Monitor.Observe, detach: pg.Replication.Detach, log: host.Log,
