@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/filesync/ignores"
+	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
@@ -60,17 +61,24 @@ func TestBackupHasPathsThatWereAddedLater(t *testing.T) {
 	}
 }
 
-// The application can create a path that restic saves, but that a restore cannot unpack.
-func TestBackupReportsAPathThatIsTooLongForARestore(t *testing.T) {
-	t.Parallel()
-	n := newActiveNode(t, "127.71.5.116")
+// addFolder gives the node the folder /uploads, and returns its directory.
+func (n *activeNode) addFolder(t *testing.T) string {
+	t.Helper()
 	layout := n.host.Layout
-	deep := layout.Root + "/uploads" + strings.Repeat("/"+strings.Repeat("d", 99), 39)
-	must(t, errors.Join(os.MkdirAll(deep, 0o755), os.MkdirAll(filepath.Dir(layout.Config), 0o755), os.MkdirAll(layout.Run, 0o755)))
+	dir := layout.Root + "/uploads"
+	must(t, errors.Join(os.MkdirAll(dir, 0o755), os.MkdirAll(filepath.Dir(layout.Config), 0o755), os.MkdirAll(layout.Run, 0o755)))
 	repo := n.host.Config.Backup.Repository
 	must(t, os.WriteFile(layout.Config, []byte("files: [{path: /uploads}]\nbackup: {repository: "+repo+", key_file: /key, keep_days: 14}\n"), 0o644))
 	must(t, statefile.Write(layout.Files(), cluster.FilesReport{Complete: cluster.Yes, PID: os.Getpid(), At: time.Now().Add(time.Hour)}))
 	n.task.view.Info = &n.host.Record.Info
+	return dir
+}
+
+// The application can create a path that restic saves, but that a restore cannot unpack.
+func TestBackupReportsAPathThatIsTooLongForARestore(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.5.116")
+	must(t, os.MkdirAll(n.addFolder(t)+strings.Repeat("/"+strings.Repeat("d", 99), 39), 0o755))
 
 	before := len(n.repo.mustList(t).Files)
 	n.stalledAfter = func(backups.Task) time.Duration { return time.Minute }
@@ -139,16 +147,51 @@ func TestRevisionsAreReadAfterTheNodeGetsANewKey(t *testing.T) {
 	must(t, err)
 }
 
+// mountHung mounts a file system that never answers. If its user enters it, that call hangs until
+// the server is closed. Other users are refused.
+func mountHung(t *testing.T, dir string, user int) (server *os.File) {
+	t.Helper()
+	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
+	must(t, err)
+	t.Cleanup(func() { server.Close() })
+	options := fmt.Sprintf("fd=%d,rootmode=40000,user_id=%d,group_id=0", server.Fd(), user)
+	must(t, errors.Join(os.MkdirAll(dir, 0o755), unix.Mount("hung", dir, "fuse", 0, options)))
+	t.Cleanup(func() { must(t, unix.Unmount(dir, unix.MNT_DETACH)) })
+	return server
+}
+
+// backup-runner lists the folders itself, so it cannot end that wait by killing a program.
+func TestTaskOnAHungFolderFails(t *testing.T) {
+	t.Parallel()
+	n := newActiveNode(t, "127.71.4.235")
+	server := mountHung(t, n.addFolder(t), 0)
+	n.stalledAfter = func(backups.Task) time.Duration { return 10 * time.Second } // it must reach the folder
+	n.journal = func(string, cluster.Epoch, string, any) {}
+	n.update(t, func(s *backups.State) { s.Claim(backups.Files, "a", n.task.view, time.Now()) })
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer server.Close()
+	running.Go(func() { n.runTask(t.Context(), backups.Files, n.task.view, n.seen.Load().state.Runs[backups.Files]) })
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	var run backups.Run
+	_ = wait.Until(ctx, tick/10, func() (bool, error) { // run shows a timeout
+		if state, err := n.reg.Backups.Get(ctx); err == nil {
+			run = state.Runs[backups.Files]
+		}
+		return run.Error != "", nil
+	})
+	if run.IsRunning(time.Now()) || !strings.Contains(run.Error, "still waits") {
+		t.Errorf("the run is %+v", run)
+	}
+}
+
 // Even root cannot stat another user's FUSE mount.
 func TestWalkDoesNotLookAtAnIgnoredMount(t *testing.T) {
 	t.Parallel()
-	server, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
-	must(t, err)
-	defer server.Close()
 	dir := t.TempDir()
-	share, options := dir+"/uploads/share", fmt.Sprintf("fd=%d,rootmode=40000,user_id=1234,group_id=0", server.Fd())
-	must(t, errors.Join(os.MkdirAll(share, 0o755), unix.Mount("share", share, "fuse", 0, options)))
-	defer func() { must(t, unix.Unmount(share, unix.MNT_DETACH)) }()
+	mountHung(t, dir+"/uploads/share", 1234)
 	patterns, err := ignores.Parse(dir, []string{"/share"})
 	must(t, err)
 	files, err := Roots{dir, map[cluster.FilePath]*ignores.Patterns{"/uploads": &patterns}}.Walk()

@@ -32,6 +32,9 @@ const (
 
 	// failoverGrace is how long after an error a failover may still turn out to be its cause.
 	failoverGrace = 5 * time.Second
+
+	// stopTimeout is how long a stalled task keeps its claim while it stops.
+	stopTimeout = 10 * time.Second
 )
 
 // Journal records an event.
@@ -198,10 +201,11 @@ func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View,
 	var progress atomic.Value
 	progress.Store("")
 	work, stop := context.WithCancelCause(ctx)
-	var beating sync.WaitGroup
+	var beating, doing sync.WaitGroup
+	defer doing.Wait() // this node must not start a task again that still hangs
 	beating.Go(func() { stop(r.heartbeat(work, t, view, claim, &progress)) })
 
-	result, err := r.doUntilStalled(work, t, task{view: view, claim: claim, progress: func(s string) { progress.Store(s) }})
+	result, err := r.doUntilStalled(work, &doing, t, task{view: view, claim: claim, progress: func(s string) { progress.Store(s) }})
 	if err != nil {
 		_ = wait.Sleep(work, failoverGrace)
 	}
@@ -234,20 +238,36 @@ func (r *runner) runTask(ctx context.Context, t backups.Task, view cluster.View,
 }
 
 // doUntilStalled runs a task, and makes it fail if it stops calling progress. A task on a hanging
-// repository would otherwise keep its claim, and no later one would run.
-func (r *runner) doUntilStalled(ctx context.Context, kind backups.Task, t task) (string, error) {
+// repository would otherwise keep its claim, and no later one would run. A task that waits in a
+// system call cannot stop, so it may outlast this call. It then starts no further program.
+func (r *runner) doUntilStalled(ctx context.Context, doing *sync.WaitGroup, kind backups.Task, t task) (string, error) {
 	limit, show := r.stalledAfter(kind), t.progress
 	work, stop := context.WithCancel(ctx)
 	defer stop()
-	timer := time.AfterFunc(limit, stop)
+	type outcome struct {
+		result string
+		err    error
+	}
+	ended := make(chan outcome, 1)
+	waiting, giveUp := context.WithCancel(context.WithoutCancel(ctx))
+	defer giveUp()
+	timer := time.AfterFunc(limit, func() { stop(); time.AfterFunc(stopTimeout, giveUp) })
 	defer timer.Stop()
 	t.progress = func(s string) { timer.Reset(limit); show(s) }
 
-	result, err := r.do(work, kind, t)
-	if err != nil && work.Err() != nil && ctx.Err() == nil {
-		return "", fmt.Errorf("it made no progress for %s, and was stopped; check the repository and its mount: %w", limit, err)
+	doing.Go(func() {
+		result, err := r.do(work, kind, t)
+		ended <- outcome{result, err}
+	})
+	select {
+	case <-waiting.Done():
+		return "", fmt.Errorf("it made no progress for %s, and still waits; check the mounts of the folders and of the repository", limit)
+	case o := <-ended:
+		if o.err != nil && work.Err() != nil && ctx.Err() == nil {
+			return "", fmt.Errorf("it made no progress for %s, and was stopped; check the repository and its mount: %w", limit, o.err)
+		}
+		return o.result, o.err
 	}
-	return result, err
 }
 
 // heartbeat keeps the claim of a run alive. It returns when the run must stop, which is before
