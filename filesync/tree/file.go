@@ -45,9 +45,10 @@ func (m Meta) IsSpecial() bool { return m.Mode&fs.ModeIrregular != 0 }
 // IsSymlink reports whether the file is a symbolic link.
 func (m Meta) IsSymlink() bool { return m.Mode&fs.ModeSymlink != 0 }
 
-// isSameFile also compares owner and mode, because a new file can reuse an inode.
+// isSameFile also compares owner, mode and target, because a new file can reuse an inode.
 func (i Info) isSameFile(other Info) bool {
-	return i.ID == other.ID && i.Mode == other.Mode && i.UID == other.UID && i.GID == other.GID
+	return i.ID == other.ID && i.Mode == other.Mode && i.UID == other.UID && i.GID == other.GID &&
+		i.Target == other.Target
 }
 
 // IsUnchangedSince reports whether this is the same file as before, with the same size and

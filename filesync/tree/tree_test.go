@@ -75,10 +75,16 @@ func TestAFileThatTakesANameIsNotChanged(t *testing.T) {
 	if err = errors.Join(err, d.Chown("x", seen, -1, -1), d.Rename("key", "x", true)); err != nil {
 		t.Fatal(err)
 	}
+	link, err := d.Stat("link")
+	if err != nil {
+		t.Fatal(err)
+	}
+	link.Target = "former" // as if a new link had reused the inode
 	meta := Meta{Mode: 0o666, UID: -1, GID: -1}
 	for name, err := range map[string]error{
 		"change":          d.SetMetaOf("x", seen, meta),
 		"chown":           d.Chown("x", seen, -1, -1),
+		"chown of a link": d.Chown("link", link, -1, -1),
 		"a new link":      d.finishLink("x", meta),
 		"another target":  d.finishLink("link", Meta{UID: -1, GID: -1, Target: "/etc/shadow.d"}),
 		"a new directory": d.finishDir(".", meta, false),
