@@ -23,11 +23,16 @@ import (
 // pendingKey names the bucket of the pending entries. The next save removes it.
 var pendingKey = []byte("pending")
 
+// needsPending reports whether a job is about to change a file or a link. A void step stores
+// nothing, because its entry could stay until the next start, and then replace a later one.
+func (j *job) needsPending() bool {
+	isVoid := j.err != nil || j.session.entry(j.New.Name) != j.Old
+	return !isVoid && !j.New.IsDir() && (j.temp != "" || j.change() == metaChange)
+}
+
 // notePending stores the entries of the jobs that need it. The caller holds writing.
 func (s *session) notePending(jobs []*job) error {
-	jobs = slices.DeleteFunc(slices.Clone(jobs), func(j *job) bool {
-		return j.err != nil || j.temp == "" && j.change() != metaChange || j.New.IsDir()
-	})
+	jobs = slices.DeleteFunc(slices.Clone(jobs), func(j *job) bool { return !j.needsPending() })
 	if len(jobs) == 0 {
 		return nil
 	}

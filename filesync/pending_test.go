@@ -1,12 +1,15 @@
 package filesync
 
 import (
+	"errors"
 	"maps"
 	"os"
 	"path/filepath"
 	"testing"
 	"time"
 
+	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
 	"github.com/understudy-ha/understudy/filesync/versions"
 )
@@ -215,4 +218,32 @@ func TestAPendingModeOrOwnerMustBeOnTheDisk(t *testing.T) {
 			t.Errorf("%+v: got %v", test, got)
 		}
 	}
+}
+
+// A step may be void before it begins, because a scan has found a write. No save follows that step,
+// so its pending entry would stay, and replace the entry of that write at the next start.
+func TestAVoidStepLeavesNoPendingEntry(t *testing.T) {
+	st, a, b := pair(t)
+	when := time.Unix(1e9, 0)
+	copyInPlace := func(text string, mode os.FileMode) { // like cp -p from a reproducible build
+		file := a.path("doc")
+		must(t, errors.Join(os.WriteFile(file, []byte(text), mode), os.Chmod(file, mode), os.Chtimes(file, when, when)))
+	}
+	copyInPlace("first", 0o644)
+	a.sendTo(b)
+	b.stop()
+	session, _ := a.engine.folders[0].state()
+	old := session.entry("doc")
+	chmod := &job{session: session, Step: replica.Step{Action: replica.Merge, Old: old, New: new(*old)}}
+	chmod.New.Mode, chmod.New.Version = 0o600, old.Version.Copy().Update(1)
+	copyInPlace("second", 0o600)
+	a.sendTo()
+	must(t, (&puller{session: session}).carryOut([]*job{chmod}))
+	a.stop()
+
+	st.activate("b", 2)
+	a.opts.Term = func() cluster.Term { return cluster.Term{} } // no change passes for a late write
+	a.run()
+	b.run()
+	has(t, "doc", "second", b)
 }
