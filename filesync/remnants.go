@@ -23,20 +23,30 @@ func (s *session) isRemnant(root *tree.Dir, name string, e *replica.Entry) bool 
 
 // holdsOnlyIgnored reports whether a directory is not empty, and has nothing to sync but
 // directories of the same kind. It enters no ignored directory and no other file system.
-func (s *session) holdsOnlyIgnored(root *tree.Dir, dir string) bool {
-	if isTooDeep(dir) {
+func (s *session) holdsOnlyIgnored(root *tree.Dir, name string) bool {
+	return s.holdsOnlyIgnoredIn(root, name, name)
+}
+
+// holdsOnlyIgnoredIn is holdsOnlyIgnored for a name that parent knows as local. It descends through
+// open directories, because a scan calls it again on each level.
+func (s *session) holdsOnlyIgnoredIn(parent *tree.Dir, local, name string) bool {
+	info, err := parent.Stat(local)
+	if err != nil || !info.Mode.IsDir() || info.ID.Device != s.rootID.Device || isTooDeep(name) {
 		return false
 	}
-	if info, err := root.Stat(dir); err != nil || !info.Mode.IsDir() || info.ID.Device != s.rootID.Device {
+	dir, err := parent.Sub(local)
+	if err != nil {
 		return false
 	}
-	bases, err := root.List(dir)
+	defer dir.Close()
+	bases, err := dir.List(".")
 	for _, base := range bases {
-		name := path.Join(dir, base)
-		if strings.HasPrefix(base, tempMark) || s.entry(name).State == replica.Present {
+		child := path.Join(name, base)
+		if strings.HasPrefix(base, tempMark) || s.entry(child).State == replica.Present {
 			return false
 		}
-		if _, stamp, err := s.stat(root, name); err != nil || stamp != 0 && !s.holdsOnlyIgnored(root, name) {
+		_, stamp, err := s.statIn(dir, base, child)
+		if err != nil || stamp != 0 && !s.holdsOnlyIgnoredIn(dir, base, child) {
 			return false
 		}
 	}

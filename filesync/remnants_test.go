@@ -5,9 +5,15 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
 // ignoring starts the active node a and its standby b with these patterns.
@@ -239,4 +245,38 @@ func TestIgnorePatternsChangeAfterAFailover(t *testing.T) {
 	if got := a.kept("local", "missed.lock"); len(got) != 1 || got[0] != "only copy" {
 		t.Errorf("a kept %q", got)
 	}
+}
+
+// A standby asks on each level of a new tree whether that directory is a remnant. If the answer
+// opened every name below it from the top, the work would grow with the cube of the depth.
+func TestTheSearchForARemnantDescendsOnlyOnce(t *testing.T) {
+	_, a, b := pair(t)
+	a.sendTo(b)
+	session, _ := b.engine.folders[0].state()
+	outside, deepest := t.TempDir(), "d"+strings.Repeat("/d", maxDepth-1)
+	must(t, os.MkdirAll(filepath.Join(outside, deepest), 0o755))
+	root, err := tree.Open(outside)
+	must(t, err)
+	defer root.Close()
+	search := processorTime(t, func() { session.holdsOnlyIgnored(root, "d") })
+	fromTop := processorTime(t, func() {
+		for name := deepest; name != "."; name = filepath.Dir(name) {
+			_, err := root.Stat(name)
+			must(t, err)
+		}
+	})
+	if search > fromTop {
+		t.Errorf("the search took %s, and opening each name from the top only %s", search, fromTop)
+	}
+}
+
+// processorTime measures do. Unlike the clock, it does not count what other tests do meanwhile.
+func processorTime(t *testing.T, do func()) time.Duration {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	var before, after unix.Timespec
+	must(t, unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &before))
+	do()
+	must(t, unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &after))
+	return time.Duration(after.Nano() - before.Nano())
 }

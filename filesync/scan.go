@@ -105,10 +105,15 @@ func stampOf(info tree.Info) uint64 {
 
 // stat describes a name. The stamp is zero if there is nothing to sync under that name.
 func (f *folder) stat(root *tree.Dir, name string) (info tree.Info, stamp uint64, err error) {
+	return f.statIn(root, name, name)
+}
+
+// statIn is stat for a name that dir knows as local.
+func (f *folder) statIn(dir *tree.Dir, local, name string) (info tree.Info, stamp uint64, err error) {
 	if f.patterns.Ignores(name, true) { // it may be a mount that fails or hangs
 		return tree.Info{}, 0, nil
 	}
-	switch info, err = root.Stat(name); {
+	switch info, err = dir.Stat(local); {
 	case tree.IsMissing(err):
 		return tree.Info{}, 0, nil
 	case err != nil, info.IsSpecial(), !info.Mode.IsDir() && f.patterns.Ignores(name, false):
