@@ -32,6 +32,8 @@ type FilesReport struct {
 	// Roots has the directory in which file-sync works, for the ID of each folder that is ready.
 	Roots map[string]FileID `json:"roots,omitempty"`
 
+	// Unreadable says that the scan fails for some names. Problem names one.
+	Unreadable bool `json:"unreadable,omitempty"`
 	// Unlinked says that a file that file-sync has replaced or removed is still open for writing, or
 	// mounted. Unlike Problem it affects no election, because the folders are complete.
 	Unlinked string `json:"unlinked,omitempty"`

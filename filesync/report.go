@@ -98,6 +98,7 @@ func (e *Engine) report() (cluster.FilesReport, []condition) {
 			"%s has the folder %.100q, which this node lacks; make files: the same in understudy.yaml, and restart understudy-file-sync", role.active, id))
 	}
 	r.Problem, r.Broken, r.NoRoom, r.Held = strings.Join(folders.problems, "; "), folders.broken, folders.noRoom, folders.heldIn
+	r.Unreadable = folders.unreadable
 	if err := e.unlinked.problem(false); err != nil {
 		r.Unlinked = err.Error()
 	}
@@ -157,7 +158,7 @@ func cutTexts(r *cluster.FilesReport) {
 
 type folderStatus struct {
 	broken, scanning       bool
-	noRoom                 bool
+	noRoom, unreadable     bool
 	unversioned, conflicts int
 	unhashed               cluster.FilesLag // large files that have changed, and others that wait long
 	problems               []string
@@ -173,6 +174,7 @@ func (e *Engine) folderStatus() (status folderStatus) {
 		if s != nil {
 			problem = cmp.Or(s.unwritable.summary("write"), s.unreadable.summary("read"), s.watcher.problem())
 			status.noRoom = status.noRoom || s.unwritable.hasNoRoom()
+			status.unreadable = status.unreadable || len(s.unreadable.names()) > 0
 			status.unhashed = status.unhashed.Add(s.large.lag()).Add(s.small.backlog())
 		}
 		if problem != nil {

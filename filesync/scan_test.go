@@ -270,6 +270,9 @@ func TestADeepChainOfDirectoriesIsRefused(t *testing.T) {
 	if f := a.engine.folders[0]; !f.entry(deepest).IsDir() || f.entry(deepest+"/d").IsDir() {
 		t.Error("the index does not end at 256 levels")
 	}
+	if !a.report().Unreadable {
+		t.Error("the report would let a restore begin")
+	}
 	must(t, os.RemoveAll(a.path(deepest+"/d")))
 	eventually(t, "the problem has ended", func() bool { return a.report().Problem == "" })
 }

@@ -119,6 +119,10 @@ func (j *job) checkFolders(ctx context.Context) error {
 	if report.Broken {
 		return fmt.Errorf("a folder fails on %s; fix it, or restore on another manager: %s", j.self(), report.Problem)
 	}
+	if report.Unreadable { // SupersedeFiles would fail, after the database was replaced
+		return fmt.Errorf("file-sync cannot read every file on %s; repair, remove or ignore such files first: %s",
+			j.self(), report.Problem)
+	}
 	return nil
 }
 

@@ -181,6 +181,8 @@ func TestRestoreNeedsItsFolders(t *testing.T) {
 	check("start understudy-file-sync on b")
 	reportFiles(t, j.Host, cluster.FilesReport{Broken: true, Problem: "read-only file system"})
 	check("read-only file system")
+	reportFiles(t, j.Host, cluster.FilesReport{Unreadable: true, Problem: "256 levels deep"})
+	check("256 levels deep")
 	reportFiles(t, j.Host, cluster.FilesReport{Complete: cluster.No, Problem: "one file fails"}) // the restore may mend that
 	check("")
 }
