@@ -11,14 +11,12 @@ import (
 	"github.com/understudy-ha/understudy/filesync/tree"
 )
 
-// A standby may crash after it has replaced a file, and before the index has the new entry. The
-// file would then pass for a local change, and be reverted, although a wait may have relied on this
-// copy alone. So the index stores the new entry as pending before the rename.
+// A node may crash after a step has changed a file, and before the index has the new entry. The
+// file would then pass for a local change. So the index stores the new entry as pending first.
 //
-// That goes for new names too. Such a file would pass for an upload if the node's term is open, or
-// if the node is promoted. It would then undo an overwrite or a removal that the node has missed.
-// So would a file that the active node has merged, or one that has only got a new mode, owner or
-// time.
+// Otherwise a standby would revert the file, although a wait may have relied on this copy alone. If
+// the node's term is open, or if the node is promoted, the file would pass for an upload. It would
+// then undo an overwrite or a removal that the node has missed.
 
 // pendingKey names the bucket of the pending entries. The next save removes it.
 var pendingKey = []byte("pending")
