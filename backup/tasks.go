@@ -120,10 +120,11 @@ func (r *runner) backUpDatabase(ctx context.Context, repo *Repository, contents 
 	})
 	var primary *pgbackrest.Primary
 	active := t.active()
-	// The active node itself can do without an answer, unless a standby's session has the lock.
-	if dataDir, err := r.beginBackup(ctx, active); active.Name != r.self {
-		if err != nil {
-			return "", fmt.Errorf("ask %s for its data directory: %w", active.Name, err)
+	// The active node calls this only to end a standby's session, so it continues after an error.
+	dataDir, beginErr := r.beginBackup(ctx, active)
+	if active.Name != r.self {
+		if beginErr != nil {
+			return "", fmt.Errorf("ask %s for its data directory: %w", active.Name, beginErr)
 		}
 		primary = &pgbackrest.Primary{Name: active.Name, DataDir: dataDir}
 		closeTunnel, err := r.openTunnel(ctx, repo.user, active, primary)

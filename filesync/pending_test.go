@@ -87,9 +87,11 @@ func TestALinkKeepsItsVersionInACrashDuringItsReplacement(t *testing.T) {
 	}
 }
 
-// The term of a is still open, so a file without an entry would pass for a late upload.
-func TestACrashOfAFormerActiveNodeBringsNoRemovedFileBack(t *testing.T) {
-	st, a, b := pair(t)
+// pairWithOpenTerm returns a pair in which b has replaced a as the active node. The term of a is
+// still open, and both nodes have one file.
+func pairWithOpenTerm(t *testing.T) (st *store, a, b *testNode) {
+	t.Helper()
+	st, a, b = pair(t)
 	a.stop()
 	a.opts.LateWrites = time.Hour
 	a.run()
@@ -97,6 +99,12 @@ func TestACrashOfAFormerActiveNodeBringsNoRemovedFileBack(t *testing.T) {
 	a.sendTo(b)
 	st.activate("b", 2)
 	inSync(t, 2, a, b)
+	return st, a, b
+}
+
+// The term of a is still open, so a file without an entry would pass for a late upload.
+func TestACrashOfAFormerActiveNodeBringsNoRemovedFileBack(t *testing.T) {
+	_, a, b := pairWithOpenTerm(t)
 	a.crashWhileTaking(b, "doc", "secret", func() { b.write("doc", "secret") })
 
 	b.run()
@@ -113,14 +121,7 @@ func TestACrashOfAFormerActiveNodeBringsNoRemovedFileBack(t *testing.T) {
 
 // b crashes while it merges a file, and is replaced. The file must not pass for an upload on b.
 func TestACrashDuringAMergeBringsNoRemovedFileBack(t *testing.T) {
-	st, a, b := pair(t)
-	a.stop()
-	a.opts.LateWrites = time.Hour
-	a.run()
-	a.write("other", "stays")
-	a.sendTo(b)
-	st.activate("b", 2)
-	inSync(t, 2, a, b)
+	st, a, b := pairWithOpenTerm(t)
 	b.crashWhileTaking(a, "doc", "secret", func() { a.write("doc", "secret") })
 
 	st.activate("a", 3)
