@@ -23,7 +23,7 @@ func TestAccidents(t *testing.T) {
 	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.stopSlowWorker, h.handOverBesideSlowStop, h.replacePostgres, h.restartWithTypo, h.deleteConsulData} {
 		began := time.Now()
 		accident()
-		t.Logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
+		h.logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
 	}
 	stop()
 	h.checkNothingLost(w.Journal())

@@ -140,7 +140,7 @@ func (w *addressWatch) timed(fault func(rig.Status)) func(rig.Status) {
 		moved := w.movedAt
 		w.mu.Unlock()
 		w.delays = append(w.delays, client.Sub(database))
-		w.h.t.Logf("relative to the database, the address moved at %+d ms, and its client was back at %+d ms", moved.Sub(database).Milliseconds(), client.Sub(database).Milliseconds())
+		w.h.logf("relative to the database, the address moved at %+d ms, and its client was back at %+d ms", moved.Sub(database).Milliseconds(), client.Sub(database).Milliseconds())
 		if moved.Before(began) || moved.Sub(database) > addressTarget {
 			w.h.t.Errorf("the address moved %s after the database was back, want it to move, at most %s later", moved.Sub(database), addressTarget)
 		}

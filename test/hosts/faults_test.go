@@ -187,7 +187,7 @@ func (h *testCluster) upgrade(before rig.Status, file string) {
 	epoch := before.Epoch
 	install := func(name string) {
 		must(h.t, copyFile(file, h.ByName[name].Path("/home/"+lab.Admin+"/next/"+deb)))
-		h.t.Log(h.script(name, "sudo apt-get install --yes ./next/"+deb+" 2>&1"))
+		h.log(h.script(name, "sudo apt-get install --yes ./next/"+deb+" 2>&1"))
 		if s := h.healthy(); s.Epoch != epoch {
 			h.t.Errorf("the upgrade of %s caused a failover: epoch %d, want %d", name, s.Epoch, epoch)
 		}
@@ -196,7 +196,7 @@ func (h *testCluster) upgrade(before rig.Status, file string) {
 		install(name)
 	}
 	mixed := h.script("alpha", "sudo understudy cluster nodes list")
-	h.t.Log(mixed)
+	h.log(mixed)
 	if strings.Count(mixed, nextVersion) != 2 {
 		h.t.Errorf("nodes list does not show two upgraded nodes:\n%s", mixed)
 	}
@@ -223,5 +223,5 @@ func (h *testCluster) checkNothingLost(j probe.Journal) {
 			h.t.Errorf("%s lacks %d of %d acknowledged writes, the first %+v", name, len(missing), len(j.Acks), missing[0])
 		}
 	}
-	h.t.Logf("%d writes were acknowledged, %d are indeterminate; %s is active", len(j.Acks), len(j.Indeterminate), s.Active)
+	h.logf("%d writes were acknowledged, %d are indeterminate; %s is active", len(j.Acks), len(j.Indeterminate), s.Active)
 }

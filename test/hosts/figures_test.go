@@ -53,7 +53,7 @@ func (r *figures) add(name string, took time.Duration) {
 		r.names = append(r.names, name)
 	}
 	r.series[name] = append(r.series[name], took)
-	r.h.t.Logf("%s: %d ms", name, took.Milliseconds())
+	r.h.logf("%s: %d ms", name, took.Milliseconds())
 }
 
 // outage records the client's longest time without an acknowledgement, from before a fault until
@@ -162,7 +162,7 @@ func (r *figures) write() {
 		fmt.Fprintf(table, "%s\t%.1f%%\t%.0f MiB\n", c.Unit, c.CPU, c.Private)
 	}
 	table.Flush()
-	r.h.t.Log(text.String())
+	r.h.log(text.String())
 	if *report == "" {
 		return
 	}

@@ -77,7 +77,7 @@ func newHosts(t *testing.T, o Options) *testCluster {
 	h := &testCluster{t, hosts}
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Log(latestLogs(hosts))
+			h.log(latestLogs(hosts))
 		}
 		if err := h.Close(); err != nil {
 			t.Error(err)
@@ -91,6 +91,11 @@ type testCluster struct {
 	t *testing.T
 	*Hosts
 }
+
+// logf reports progress. It names no line of a test: "make e2e" finds the errors by those.
+func (h *testCluster) logf(format string, args ...any) { h.log(fmt.Sprintf(format, args...)) }
+
+func (h *testCluster) log(text string) { fmt.Fprintln(h.t.Output(), text) }
 
 func must(t *testing.T, err error) {
 	t.Helper()
@@ -275,7 +280,7 @@ func (h *testCluster) checkUnits(s rig.Status) {
 // Only the database remains, with Debian's configuration.
 func (h *testCluster) tearDown() {
 	h.t.Helper()
-	h.t.Log(h.script("alpha", "sudo understudy cluster nodes remove beta; sudo understudy cluster teardown --yes"))
+	h.log(h.script("alpha", "sudo understudy cluster nodes remove beta; sudo understudy cluster teardown --yes"))
 	h.script("alpha", `cd /
 until sudo -u postgres psql --quiet --command='select 1' >/dev/null 2>&1; do sleep 0.1; done
 test "$(sudo -u postgres psql --no-align --tuples-only --command='select what from before_understudy')" = kept

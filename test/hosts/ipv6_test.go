@@ -26,7 +26,7 @@ func TestIPv6(t *testing.T) {
 			return err
 		})
 	}
-	r.outage("drill", func(rig.Status) { t.Log(h.script("beta", "sudo understudy cluster drill")) })
+	r.outage("drill", func(rig.Status) { h.log(h.script("beta", "sudo understudy cluster drill")) })
 	r.outage("power cut", func(before rig.Status) {
 		// After the boot the address stays tentative for 5 s, and nothing can listen on it.
 		h.script(before.Active, "echo IPv6DuplicateAddressDetection=5 | sudo tee --append /etc/systemd/network/10-host0.network")

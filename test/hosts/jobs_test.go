@@ -54,7 +54,7 @@ func TestJobs(t *testing.T) {
 	defer cancel()
 	result, err := load.Check(ctx)
 	must(t, err)
-	if t.Logf("%s, in %d epochs", result, h.healthy().Epoch); len(result.Problems) > 0 || result.Resumed == 0 {
+	if h.logf("%s, in %d epochs", result, h.healthy().Epoch); len(result.Problems) > 0 || result.Resumed == 0 {
 		t.Errorf("%q", result.Problems)
 	}
 }

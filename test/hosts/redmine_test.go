@@ -118,11 +118,11 @@ func (r *trial) joinWithoutFiles() {
 	if exit, ok := errors.AsType[*exec.ExitError](err); !ok || exit.ExitCode() != 4 {
 		r.t.Fatalf("a hand-over to a node without files must time out: %v\n%s", err, out)
 	}
-	r.t.Log(out)
+	r.log(out)
 	r.waitForIssues(3)
 
 	r.unblockFiles("beta")
-	r.t.Log(r.script("alpha", "sudo understudy cluster set-active beta"))
+	r.log(r.script("alpha", "sudo understudy cluster set-active beta"))
 	must(r.t, r.checkDisk("beta", r.client.acknowledged()))
 	r.follow("watch")
 }

@@ -76,7 +76,7 @@ func (r *trial) follow(step string) {
 // get all rows, files and settings, and Redmine must serve those that are new.
 func (r *trial) scenario(name string, happen func()) {
 	r.t.Helper()
-	r.t.Log("scenario: " + name)
+	r.log("scenario: " + name)
 	began := time.Now()
 	happen()
 	state := r.healthy()
@@ -97,7 +97,7 @@ func (r *trial) scenario(name string, happen func()) {
 		outage, last = max(outage, u.done.Sub(last)), u.done
 	}
 	r.results = append(r.results, fmt.Sprintf("%s\t%d\t%.1f s", name, len(created), outage.Seconds()))
-	r.t.Logf("scenario passed in %.0f s, with %d uploads so far", time.Since(began).Seconds(), len(all))
+	r.logf("scenario passed in %.0f s, with %d uploads so far", time.Since(began).Seconds(), len(all))
 }
 
 // waitForIssues returns at least n issues that the client sends from now on.
@@ -198,7 +198,7 @@ func (r *trial) waitForFilesEvent(host string, after time.Time, text string) {
 		}
 		for _, e := range events {
 			if e.Kind == cluster.EventFiles && e.At.After(after) && strings.Contains(e.Message, text) {
-				r.t.Logf("event after %.1f s: %s", e.At.Sub(after).Seconds(), e.Message)
+				r.logf("event after %.1f s: %s", e.At.Sub(after).Seconds(), e.Message)
 				return nil
 			}
 		}
@@ -226,7 +226,7 @@ func (r *trial) writeReport() {
 	must(r.t, table.Flush())
 	fmt.Fprintf(&text, "\n%d attachments acknowledged and found; %d were missing while their host had no power\n",
 		r.checked, r.missingDuringCut)
-	r.t.Log(text.String())
+	r.log(text.String())
 	if *report != "" {
 		must(r.t, writeText(*report+"-redmine.txt", text.String()))
 	}
