@@ -139,7 +139,7 @@ func (s *Scratch) WatchSpace(ctx context.Context, work func(context.Context) err
 	}()
 	err := work(ctx)
 	if cause := context.Cause(ctx); errors.Is(cause, ErrNoSpace) {
-		return cause // even if err is nil: a server that is told to stop exits with status 0
+		return cause // even if err is nil, because work may have been cut short
 	}
 	return err
 }
@@ -178,15 +178,14 @@ func (s *Scratch) runUnwatched(ctx context.Context, op command.Op, settings []se
 		op.Argv = append(op.Argv, "-c", set.name+"="+set.value)
 	}
 	if do == nil {
-		_, err := s.user.Run(ctx, op)
-		return err
+		return s.serve(ctx, op)
 	}
 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	ended := make(chan error, 1)
 	go func() {
-		_, err := s.user.Run(ctx, op)
+		err := s.serve(ctx, op)
 		cancel()
 		ended <- err
 	}()
@@ -204,6 +203,16 @@ func (s *Scratch) runUnwatched(ctx context.Context, op command.Op, settings []se
 		_ = syscall.Kill(pid, syscall.SIGINT) // a fast shutdown; it may have ended just now
 	}
 	return errors.Join(err, <-ended)
+}
+
+// serve runs the server until it ends. It fails if ctx has ended, although a server that is told to
+// stop exits with status 0.
+func (s *Scratch) serve(ctx context.Context, op command.Op) error {
+	_, err := s.user.Run(ctx, op)
+	if err == nil && ctx.Err() != nil {
+		return fmt.Errorf("%s: %w", op.Label, ctx.Err())
+	}
+	return err
 }
 
 // ping reports whether the server authenticates sessions. The role need not exist. It fails only

@@ -294,6 +294,30 @@ func TestRecoveryStopsSkippingTimelinesWhenCanceled(t *testing.T) {
 	}
 }
 
+// A server that is told to stop exits with status 0, like one that has reached its target.
+func TestCanceledReplayFails(t *testing.T) {
+	t.Parallel()
+	n := bareNode(t, pgtest.NewCA(t), "node-a", "127.71.6.241")
+	scratch := n.load(t, pgrepl.Locale{Encoding: "UTF8", Collate: "C", CType: "C"}, strings.NewReader("-- Databases\n"))
+	for name, replay := range map[string]func(context.Context, pgrepl.Recovery) error{
+		"as a standby": func(ctx context.Context, r pgrepl.Recovery) error {
+			return scratch.RecoverAsStandby(ctx, r, 1<<40)
+		},
+		"to a commit": func(ctx context.Context, r pgrepl.Recovery) error {
+			_, err := scratch.RecoverToCommit(ctx, r, 0, 2)
+			return err
+		},
+	} {
+		const hang = `echo 'restored log file "first"' >&2; sleep 600`
+		ctx, cancel := context.WithCancel(ctxOf(t))
+		err := replay(ctx, pgrepl.Recovery{Timeline: 1, Command: hang, Progress: func(string) { cancel() }})
+		cancel()
+		if !errors.Is(err, context.Canceled) {
+			t.Errorf("%s: got %v, want the context's error", name, err)
+		}
+	}
+}
+
 // The tablespace's directory is in use on this host, and no cluster starts with a tablespace.
 func TestLoadMovesTablespacesIntoTheDataDirectory(t *testing.T) {
 	t.Parallel()
