@@ -54,6 +54,10 @@ func (j *joining) findManager(ctx context.Context) (err error) {
 	return nil
 }
 
+// maxFailuresShown limits the error of firstManager. Anybody can answer multicast DNS, with
+// hundreds of addresses.
+const maxFailuresShown = 5
+
 // firstManager asks all addresses at once. It returns the first that proves to be a manager of the
 // cluster with this pin. It sends no secret.
 func firstManager(ctx context.Context, pin string, addresses []string) (string, error) {
@@ -77,6 +81,9 @@ func firstManager(ctx context.Context, pin string, addresses []string) (string, 
 			return a.address, nil
 		}
 		failed = append(failed, a.err)
+	}
+	if more := len(failed) - maxFailuresShown; more > 0 {
+		failed = append(failed[:maxFailuresShown], fmt.Errorf("and %d more", more))
 	}
 	return "", errors.Join(failed...)
 }

@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -62,6 +63,15 @@ func TestFindManager(t *testing.T) {
 			join(chosen)
 			join(chosen, prefix+"9", liar, manager) // no host has the first
 		})
+	}
+}
+
+// Anybody on the local network can answer with hundreds of addresses.
+func TestManyFailedAddressesGiveAShortError(t *testing.T) {
+	_, err := firstManager(t.Context(), "pin", slices.Repeat([]string{"127.0.0.1:1"}, 200))
+	lines := strings.Split(fmt.Sprint(err), "\n")
+	if len(lines) != 6 || !strings.Contains(lines[0], "127.0.0.1:1") || lines[5] != "and 195 more" {
+		t.Errorf("the error has %d lines, from %q to %q", len(lines), lines[0], lines[len(lines)-1])
 	}
 }
 
