@@ -44,6 +44,7 @@
 //	walscan.go     reads WAL with pg_waldump; committimes.go says when data last changed
 //	files.go       runs programs and writes files as PostgreSQL's user
 //	backups.go     what backups need; recovery.go and scratch.go restore into a scratch server
+//	               replace.go makes a restored directory the data directory
 //	               switched.go repairs a copy of a switched segment; tablespaces.go guards restores
 //	dump.go        dumps a server as SQL, for a snapshot
 //	archive.go     runs the operator's archive_command before a rewind; backups do not use it
