@@ -111,7 +111,7 @@ func (f *failsafe) renewSession(ctx context.Context, active string, epoch cluste
 	ctx, cancel := context.WithTimeout(ctx, sessionTTL(view.View, active)/5)
 	defer cancel()
 	err := f.Locks.Renew(ctx, lock.Session)
-	if errors.Is(err, ErrSessionGone) {
+	if errors.Is(err, cluster.ErrSessionGone) {
 		return false, fmt.Errorf("confirm %s as active: %w", active, err)
 	}
 	return err == nil, nil

@@ -256,7 +256,7 @@ func (l *fakeLocks) CheckHealth(context.Context) error {
 	l.h.w.mu.Lock()
 	defer l.h.w.mu.Unlock()
 	if !l.h.checksPass() {
-		return ErrCheckFailing
+		return cluster.ErrCheckFailing
 	}
 	return nil
 }
@@ -273,7 +273,7 @@ func (l *fakeLocks) Acquire(ctx context.Context, value cluster.Leader, ttl time.
 	case r.view.Leader.Held:
 		return nil, errLocked
 	case bound && !l.h.checksPass():
-		return nil, ErrCheckFailing
+		return nil, cluster.ErrCheckFailing
 	}
 	s := r.session(l.h.name, ttl)
 	s.bound = bound
@@ -305,7 +305,7 @@ func (l *fakeLocks) Adopt(ctx context.Context, epoch cluster.Epoch, ttl time.Dur
 	held := r.view.Leader
 	l.h.w.mu.Unlock()
 	if !held.Held || held.Node != l.h.name || held.Epoch != epoch {
-		return nil, fmt.Errorf("adopt: %w", ErrSessionGone)
+		return nil, fmt.Errorf("adopt: %w", cluster.ErrSessionGone)
 	}
 	lease := newFakeLease(l.h, held.Session)
 	return lease, lease.Renew(ctx, ttl)
@@ -341,7 +341,7 @@ func (l *fakeLease) held(ctx context.Context) (*registry, *session, error) {
 	s := r.sessions[l.ID()]
 	if s == nil || r.view.Leader.Session != s.id {
 		l.h.w.mu.Unlock()
-		return nil, nil, fmt.Errorf("renew %s: %w", l.ID(), ErrSessionGone)
+		return nil, nil, fmt.Errorf("renew %s: %w", l.ID(), cluster.ErrSessionGone)
 	}
 	return r, s, nil
 }
@@ -371,7 +371,7 @@ func (l *fakeLease) Update(ctx context.Context, value cluster.Leader) error {
 
 func (l *fakeLease) Release(ctx context.Context) error {
 	r, _, err := l.held(ctx)
-	if errors.Is(err, ErrSessionGone) {
+	if errors.Is(err, cluster.ErrSessionGone) {
 		return nil
 	}
 	if err != nil {

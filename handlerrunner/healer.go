@@ -70,7 +70,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 	}
 	own := election.Answer{Node: h.Node, Position: at, History: history, PromotedIn: state.Origins.epochOf(at.Timeline), Partition: state.Minority}
 	own.NotReady = h.eligibility.notReadyReason()
-	if err := h.Locks.CheckHealth(ctx); own.NotReady == "" && errors.Is(err, ErrCheckFailing) {
+	if err := h.Locks.CheckHealth(ctx); own.NotReady == "" && errors.Is(err, cluster.ErrCheckFailing) {
 		own.NotReady = err.Error() // it could not take the lock
 	}
 	err = h.MinorityPeers.Claim(ctx, view.Nodes[view.Leader.Node], own)

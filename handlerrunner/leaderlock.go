@@ -40,7 +40,7 @@ func (l *leaderLock) problem(ctx context.Context) string {
 	ctx, cancel := context.WithTimeout(ctx, agentTimeout)
 	defer cancel()
 	switch err := l.Locks.CheckHealth(ctx); {
-	case errors.Is(err, ErrCheckFailing):
+	case errors.Is(err, cluster.ErrCheckFailing):
 		return "a check of its database fails, or its check-runner is down"
 	case err != nil && ctx.Err() == nil:
 		return noConsul
@@ -55,7 +55,7 @@ func (l *leaderLock) acquire(ctx context.Context, value cluster.Leader) (Lease, 
 	}
 	asked, ttl, bound := time.Now(), l.ttl(), !l.async() && l.view.reachableFor(bindAfter)
 	lease, err := l.Locks.Acquire(ctx, value, ttl, bound)
-	if bound && errors.Is(err, ErrCheckFailing) { // Consul's servers do not know yet that the checks pass
+	if bound && errors.Is(err, cluster.ErrCheckFailing) { // Consul's servers do not know yet that the checks pass
 		bound = false
 		lease, err = l.Locks.Acquire(ctx, value, ttl, bound)
 	}
@@ -78,7 +78,7 @@ func (l *leaderLock) adopt(ctx context.Context, epoch cluster.Epoch) error {
 	ctx, cancel := context.WithTimeout(ctx, min(leaseTTL, ttl))
 	defer cancel()
 	lease, err := l.Locks.Adopt(ctx, epoch, ttl)
-	for err != nil && !errors.Is(err, ErrSessionGone) && ctx.Err() == nil {
+	for err != nil && !errors.Is(err, cluster.ErrSessionGone) && ctx.Err() == nil {
 		_ = wait.Sleep(ctx, leaseTTL/10) // Consul's agent may have restarted too
 		lease, err = l.Locks.Adopt(ctx, epoch, ttl)
 	}
@@ -97,14 +97,14 @@ func (l *leaderLock) retake(ctx context.Context) error {
 	if err := l.Locks.CheckHealth(ctx); err != nil {
 		return err
 	}
-	asked, ttl, lease, err := time.Now(), l.ttl(), l.lease.held(), ErrSessionGone
+	asked, ttl, lease, err := time.Now(), l.ttl(), l.lease.held(), cluster.ErrSessionGone
 	if lease != nil {
 		err = lease.Renew(ctx, ttl)
 	}
 	switch {
 	case err == nil:
 		l.lease.stopRenewing()
-	case errors.Is(err, ErrSessionGone):
+	case errors.Is(err, cluster.ErrSessionGone):
 		l.lease.release(ctx)
 		asked = time.Now()
 		lease, err = l.reacquire(ctx, epoch, false)

@@ -73,7 +73,7 @@ func (k *leaseKeeper) enforceChecks(ctx context.Context) {
 		k.unbind(ctx, l)
 	}
 	switch err := k.checkHealth(ctx); {
-	case errors.Is(err, ErrCheckFailing):
+	case errors.Is(err, cluster.ErrCheckFailing):
 		k.endForCheck(l, async, err)
 	case plan.bind && err == nil:
 		k.recordBinding(l, l.Bind(ctx))
@@ -156,7 +156,7 @@ func (k *leaseKeeper) pollChecks(ctx context.Context) {
 			continue
 		}
 		before := failing
-		failing, pause = errors.Is(k.checkHealth(ctx), ErrCheckFailing), checkPoll
+		failing, pause = errors.Is(k.checkHealth(ctx), cluster.ErrCheckFailing), checkPoll
 		if failing && k.async() {
 			k.enforceChecks(ctx)
 		}

@@ -41,7 +41,7 @@ func TestPlanChecks(t *testing.T) {
 func TestWarningsAboutChecksInAsync(t *testing.T) {
 	for answer, want := range map[error]string{
 		nil:                      "",
-		ErrCheckFailing:          "",
+		cluster.ErrCheckFailing:  "",
 		context.Canceled:         "",
 		context.DeadlineExceeded: "checks not read",
 	} {

@@ -84,7 +84,7 @@ type leaseKeeper struct {
 	reacquire   func(ctx context.Context, epoch cluster.Epoch, checksMustPass bool) (Lease, error)
 	armDeadman  func(until time.Time)
 	lost        func()                          // the lease has ended early
-	checkHealth func(ctx context.Context) error // wraps ErrCheckFailing if a check of this node fails
+	checkHealth func(ctx context.Context) error // wraps cluster.ErrCheckFailing if a check of this node fails
 
 	enforcing sync.Mutex // held by enforceChecks, and by ignoreChecks to keep it out
 
@@ -225,7 +225,7 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 	try, cancel = context.WithTimeout(ctx, ttl/2)
 	defer cancel()
 	switch limit := stretched(maxFailsafe, ttl); {
-	case errors.Is(r.err, ErrSessionGone):
+	case errors.Is(r.err, cluster.ErrSessionGone):
 		// Consul has lost the session, or has learned of a failed check. That failure may be over.
 		// Right after an outage of Consul the checks mean nothing, because all have expired.
 		recovering := k.consulIsRecovering(ttl)
@@ -326,7 +326,7 @@ func (k *leaseKeeper) release(ctx context.Context) {
 	k.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if err := l.Release(ctx); err != nil && !errors.Is(err, ErrSessionGone) {
+	if err := l.Release(ctx); err != nil && !errors.Is(err, cluster.ErrSessionGone) {
 		k.log.Warn("lock not released; its session will expire", "error", err)
 	}
 }

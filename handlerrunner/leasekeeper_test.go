@@ -135,7 +135,7 @@ func TestLeaseEndsWhileRenewHangs(t *testing.T) {
 func TestLeaseEndsAtOnceWithItsSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		x, woken := startKeeper(&scriptedLease{renew: func(context.Context) error { return fmt.Errorf("renew: %w", ErrSessionGone) }}, began)
+		x, woken := startKeeper(&scriptedLease{renew: func(context.Context) error { return fmt.Errorf("renew: %w", cluster.ErrSessionGone) }}, began)
 		<-woken
 		expectValid(t, x, false)
 		if since := time.Since(began); since != ttl/renewals {
@@ -190,7 +190,7 @@ func losesSession(silences, renewed int) func(context.Context) error {
 		case n <= silences+renewed:
 			return nil
 		}
-		return fmt.Errorf("renew: %w", ErrSessionGone)
+		return fmt.Errorf("renew: %w", cluster.ErrSessionGone)
 	}
 }
 
@@ -315,7 +315,7 @@ func TestLeaseIsBound(t *testing.T) {
 		l.checkErr.Store(&checkErr)
 		bindFor(bindAfter, 0)
 		l.checkErr.Store(nil)
-		answer = fmt.Errorf("the servers have not heard: %w", ErrCheckFailing)
+		answer = fmt.Errorf("the servers have not heard: %w", cluster.ErrCheckFailing)
 		bindFor(bindAfter/2, 1)
 		bindFor(bindAfter, 2)
 		expectValid(t, x, true)
@@ -325,7 +325,7 @@ func TestLeaseIsBound(t *testing.T) {
 		<-woken
 
 		x, woken = startKeeper(l, time.Now())
-		bound, checkErr = 0, fmt.Errorf("a check: %w", ErrCheckFailing)
+		bound, checkErr = 0, fmt.Errorf("a check: %w", cluster.ErrCheckFailing)
 		l.checkErr.Store(&checkErr)
 		failed := time.Now()
 		<-woken
@@ -356,7 +356,7 @@ func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 		for n.Load() < 11 {
 			time.Sleep(ttl / 10)
 		}
-		l.checkErr.Store(&ErrCheckFailing)
+		l.checkErr.Store(&cluster.ErrCheckFailing)
 		for range trustChecksAfter / ttl {
 			x.enforceChecks(t.Context())
 			expectValid(t, x, true)
@@ -373,7 +373,7 @@ func TestLeaseIsNotEndedByChecksThatExpired(t *testing.T) {
 // Consul's agent has no checks for a moment while it reloads. That once caused failovers.
 func TestLeaseOutlastsAReloadOfTheAgent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		bound, missing := 0, fmt.Errorf("no such check: %w", ErrCheckFailing)
+		bound, missing := 0, fmt.Errorf("no such check: %w", cluster.ErrCheckFailing)
 		l := &scriptedLease{renew: func(context.Context) error { return nil }, bind: func() error { bound++; return nil }}
 		x, _ := startKeeper(l, time.Now())
 		defer x.stopRenewing()

@@ -10,16 +10,9 @@ import (
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
-// Errors that adapters wrap. Those that PostgreSQL returns are in package cluster.
-var (
-	// ErrSessionGone means that the Consul session that held the lock has ended.
-	ErrSessionGone = errors.New("the session is gone")
-	// ErrCheckFailing means that a health check fails that the active node must pass.
-	ErrCheckFailing = errors.New("a health check fails")
-	// ErrSetAside means that an export has failed, and that the next clone will keep the old data
-	// directory instead of deleting it.
-	ErrSetAside = errors.New("the export failed, so the data directory is set aside")
-)
+// ErrSetAside means that an export has failed, and that the next clone will keep the old data
+// directory instead of deleting it. The other errors of adapters are in package cluster.
+var ErrSetAside = errors.New("the export failed, so the data directory is set aside")
 
 // Store is the cluster's shared state in Consul.
 type Store interface {
@@ -38,16 +31,16 @@ type Store interface {
 // Locks gives access to the leader lock.
 type Locks interface {
 	// CheckHealth asks the local Consul agent about the checks that the active node must pass. If
-	// one fails, the error wraps ErrCheckFailing.
+	// one fails, the error wraps cluster.ErrCheckFailing.
 	CheckHealth(ctx context.Context) error
 	// Acquire takes the free lock for l. The session lives at least ttl after its last renewal. A
 	// bound session also ends when one of this node's checks fails. If Consul's servers already
-	// see a failing check, the error wraps ErrCheckFailing.
+	// see a failing check, the error wraps cluster.ErrCheckFailing.
 	Acquire(ctx context.Context, l cluster.Leader, ttl time.Duration, bound bool) (Lease, error)
 	// Adopt resumes and renews the session in which this node already holds the lock for an epoch.
-	// An error that wraps ErrSessionGone is final.
+	// An error that wraps cluster.ErrSessionGone is final.
 	Adopt(ctx context.Context, epoch cluster.Epoch, ttl time.Duration) (Lease, error)
-	// Renew renews another node's session. If that has ended, the error wraps ErrSessionGone.
+	// Renew renews another node's session. If that has ended, the error wraps cluster.ErrSessionGone.
 	Renew(ctx context.Context, session string) error
 }
 
@@ -55,7 +48,7 @@ type Locks interface {
 type Lease interface {
 	ID() string
 	// Renew extends the session by ttl, which may differ from the last time. If the lock is lost,
-	// the error wraps ErrSessionGone.
+	// the error wraps cluster.ErrSessionGone.
 	Renew(ctx context.Context, ttl time.Duration) error
 	// Bind ties the lock to this node's health checks. It is safe to retry.
 	Bind(ctx context.Context) error

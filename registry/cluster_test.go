@@ -164,7 +164,7 @@ func lockOutlivesAgent(ctx context.Context, t *testing.T, n1 *member, c1, other 
 		n1.Restart()
 		waitFor(t, "the lease is adopted after the agent was "+what, func() bool {
 			_, err := c1.Lock.Adopt(ctx, "n1", 1)
-			if errors.Is(err, registry.ErrSessionGone) {
+			if errors.Is(err, cluster.ErrSessionGone) {
 				t.Fatal(err)
 			}
 			return err == nil

@@ -18,15 +18,8 @@ import (
 // Lock takes the leader lock, and manages the sessions that hold it.
 type Lock struct{ *conn }
 
-// Errors of the leader lock.
-var (
-	// ErrHeld means that another session holds the lock.
-	ErrHeld = errors.New("the leader lock is held")
-	// ErrCheckFailing means that a check of the session is failing or not registered yet.
-	ErrCheckFailing = errors.New("a health check of the active node's session is failing")
-	// ErrSessionGone means that the session has ended, which released the lock.
-	ErrSessionGone = errors.New("the session of the leader lock has ended")
-)
+// ErrHeld means that another session holds the lock.
+var ErrHeld = errors.New("the leader lock is held")
 
 // Lease is a held leader lock. It is safe for concurrent use.
 type Lease struct {
@@ -70,7 +63,7 @@ const lockDelay = time.Millisecond
 //   - ErrSuperseded if the "elected" key names another node or epoch. This is checked in the
 //     transaction that takes the lock.
 //   - ErrHeld if another session holds the lock.
-//   - ErrCheckFailing if the servers see a check as failing or not registered.
+//   - cluster.ErrCheckFailing if the servers see a check as failing or not registered.
 func (c *Lock) Acquire(ctx context.Context, value cluster.Leader, ttl time.Duration, checks []cluster.Check) (*Lease, error) {
 	assigned, err := c.electedCondition(ctx, value)
 	if err != nil {
@@ -99,7 +92,7 @@ func (c *Lock) Acquire(ctx context.Context, value cluster.Leader, ttl time.Durat
 	case op == 0:
 		return nil, fmt.Errorf("take the leader lock for epoch %d: %w", value.Epoch, ErrSuperseded)
 	case strings.Contains(what, "invalid session"):
-		return nil, fmt.Errorf("take the leader lock: %w", ErrCheckFailing)
+		return nil, fmt.Errorf("take the leader lock: %w", cluster.ErrCheckFailing)
 	}
 	return nil, fmt.Errorf("take the leader lock: %w", ErrHeld)
 }
@@ -119,8 +112,8 @@ func (c *Lock) discard(ctx context.Context, id string) {
 }
 
 // Bind moves the lock to a new session that is bound to the checks, so that a failing check
-// releases it at once. The error wraps ErrCheckFailing if the servers see a check as failing.
-// Without checks, it unbinds the lock.
+// releases it at once. The error wraps cluster.ErrCheckFailing if the servers see a check as
+// failing. Without checks, it unbinds the lock.
 func (l *Lease) Bind(ctx context.Context, checks []cluster.Check) error {
 	l.writes.Lock()
 	defer l.writes.Unlock()
@@ -153,7 +146,7 @@ func (l *Lease) move(ctx context.Context, ttl time.Duration) error {
 	before, node := l.id, l.value.Node
 	l.mu.Unlock()
 	if pair == nil || pair.Session != before {
-		return fmt.Errorf("bind the leader lock: %w", ErrSessionGone)
+		return fmt.Errorf("bind the leader lock: %w", cluster.ErrSessionGone)
 	}
 	id, err := l.c.createSession(ctx, node, ttl, l.checks)
 	if err != nil {
@@ -194,7 +187,7 @@ func (l *Lease) resolveSession(ctx context.Context) error {
 		}
 		holds := pair != nil && (pair.Session == id || pair.Session == next)
 		if !holds {
-			return fmt.Errorf("bind the leader lock: %w", ErrSessionGone)
+			return fmt.Errorf("bind the leader lock: %w", cluster.ErrSessionGone)
 		}
 		if pair.Session == next || ended {
 			l.mu.Lock()
@@ -250,7 +243,7 @@ func (c *Lock) createSession(ctx context.Context, node string, ttl time.Duration
 	case err == nil:
 		return made.ID, nil
 	case errors.As(err, &status) && checkRefused(status.Body):
-		return "", fmt.Errorf("create session: %w: %s", ErrCheckFailing, status.Body)
+		return "", fmt.Errorf("create session: %w: %s", cluster.ErrCheckFailing, status.Body)
 	}
 	return "", failed("create session", err)
 }
@@ -260,8 +253,8 @@ func checkRefused(body string) bool {
 		strings.Contains(body, "Missing service check")
 }
 
-// CheckHealth returns an error that wraps ErrCheckFailing if the local agent has one of the checks
-// as critical or does not know it. The servers may lag behind the agent.
+// CheckHealth returns an error that wraps cluster.ErrCheckFailing if the local agent has one of the
+// checks as critical or does not know it. The servers may lag behind the agent.
 func (c *Lock) CheckHealth(ctx context.Context, checks []cluster.Check) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
@@ -271,20 +264,20 @@ func (c *Lock) CheckHealth(ctx context.Context, checks []cluster.Check) error {
 	}
 	for _, check := range checks {
 		if now, ok := known[check.ID()]; !ok || now.Status == api.HealthCritical {
-			return fmt.Errorf("%w: %s", ErrCheckFailing, check.ID())
+			return fmt.Errorf("%w: %s", cluster.ErrCheckFailing, check.ID())
 		}
 	}
 	return nil
 }
 
 // Adopt takes over and renews the lock that node held in epoch before its daemon restarted. The
-// error wraps ErrSessionGone if the lock is free or belongs to another node or epoch.
+// error wraps cluster.ErrSessionGone if the lock is free or belongs to another node or epoch.
 func (c *Lock) Adopt(ctx context.Context, node string, epoch cluster.Epoch) (*Lease, error) {
 	pair, err := c.get(ctx, keyLeader)
 	if err != nil {
 		return nil, err
 	}
-	gone := fmt.Errorf("adopt the leader lock of %s for epoch %d: %w", node, epoch, ErrSessionGone)
+	gone := fmt.Errorf("adopt the leader lock of %s for epoch %d: %w", node, epoch, cluster.ErrSessionGone)
 	if pair == nil || pair.Session == "" {
 		return nil, gone
 	}
@@ -298,8 +291,8 @@ func (c *Lock) Adopt(ctx context.Context, node string, epoch cluster.Epoch) (*Le
 	return l, l.Renew(ctx)
 }
 
-// Renew extends the session by one TTL. An error that wraps ErrSessionGone is final. After any
-// other error, the lease still runs from the last successful renewal.
+// Renew extends the session by one TTL. An error that wraps cluster.ErrSessionGone is final. After
+// any other error, the lease still runs from the last successful renewal.
 //
 // A Consul leader that was just cut off may still confirm a renewal. That is safe, because its
 // successor resets the TTL of every session.
@@ -333,7 +326,7 @@ func (c *Lock) renew(ctx context.Context, id string) (*api.SessionEntry, error) 
 	defer cancel()
 	for {
 		entry, renewErr := c.renewOnce(ctx, id)
-		if !errors.Is(renewErr, ErrSessionGone) {
+		if !errors.Is(renewErr, cluster.ErrSessionGone) {
 			return entry, renewErr
 		}
 		entry, _, err := c.api.Session().Info(id, consistent(ctx))
@@ -350,7 +343,7 @@ func (c *Lock) renewOnce(ctx context.Context, id string) (*api.SessionEntry, err
 	entry, _, err := c.api.Session().Renew(id, writing(ctx))
 	switch {
 	case err != nil && isStatus(err, http.StatusNotFound), err == nil && entry == nil:
-		return nil, fmt.Errorf("renew session %s: %w", id, ErrSessionGone)
+		return nil, fmt.Errorf("renew session %s: %w", id, cluster.ErrSessionGone)
 	case err != nil:
 		return nil, failed("renew session "+id, err)
 	}
@@ -369,7 +362,7 @@ func (l *Lease) Update(ctx context.Context, value cluster.Leader) error {
 		&api.KVTxnOp{Verb: api.KVCheckSession, Key: keyLeader, Session: id},
 		&api.KVTxnOp{Verb: api.KVLock, Key: keyLeader, Value: encode(value), Session: id})
 	if _, _, refused := refusal(err); refused {
-		return fmt.Errorf("write the leader key: %w", ErrSessionGone)
+		return fmt.Errorf("write the leader key: %w", cluster.ErrSessionGone)
 	}
 	if err != nil {
 		return err
@@ -385,7 +378,7 @@ func (l *Lease) Update(ctx context.Context, value cluster.Leader) error {
 func (l *Lease) Release(ctx context.Context) error {
 	l.writes.Lock()
 	defer l.writes.Unlock()
-	if err := l.resolveSession(ctx); err != nil && !errors.Is(err, ErrSessionGone) {
+	if err := l.resolveSession(ctx); err != nil && !errors.Is(err, cluster.ErrSessionGone) {
 		return err
 	}
 	l.mu.Lock()

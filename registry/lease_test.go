@@ -107,14 +107,14 @@ func testLockFailedCheck(t *testing.T, f *fixture) {
 	case <-ctx.Done():
 		t.Fatal("the lock was not freed")
 	}
-	want(t, lease.Renew(ctx), registry.ErrSessionGone)
-	want(t, lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true}), registry.ErrSessionGone)
+	want(t, lease.Renew(ctx), cluster.ErrSessionGone)
+	want(t, lease.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true}), cluster.ErrSessionGone)
 	if v := f.view(t); v.Leader.Node != "a" || v.Leader.Ready {
 		t.Errorf("the leader key must name the former active node as not ready: %+v", v.Leader)
 	}
-	want(t, f.Lock.CheckHealth(ctx, bound), registry.ErrCheckFailing)
+	want(t, f.Lock.CheckHealth(ctx, bound), cluster.ErrCheckFailing)
 	_, err = f.Lock.Acquire(ctx, cluster.Leader{Node: "a", Epoch: 1}, long, bound)
-	want(t, err, registry.ErrCheckFailing)
+	want(t, err, cluster.ErrCheckFailing)
 	must(t, lease.Release(ctx))
 
 	// Another node can take the lock at once, without a lock delay.
@@ -165,7 +165,7 @@ func testLockBound(t *testing.T, f *fixture) {
 	free := f.acquire(t, long)
 	f.passOnAgentOnly(t, cluster.CheckAnswer)
 	must(t, f.Lock.CheckHealth(ctx, bound))
-	want(t, free.Bind(ctx, bound), registry.ErrCheckFailing)
+	want(t, free.Bind(ctx, bound), cluster.ErrCheckFailing)
 	must(t, free.Renew(ctx))
 	if l := f.view(t).Leader; !l.Held || l.Session != free.ID() {
 		t.Errorf("unexpected leader key: %+v", l)
@@ -271,7 +271,7 @@ func testSessionNotKnownYet(t *testing.T, f *fixture) {
 	failures.Store(1)
 	must(t, c.Lock.Renew(t.Context(), lease.ID()))
 	must(t, lease.Release(t.Context()))
-	want(t, c.Lock.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
+	want(t, c.Lock.Renew(t.Context(), lease.ID()), cluster.ErrSessionGone)
 }
 
 // lossyProxy is a proxy to Consul's API that can drop transactions or their responses.
@@ -343,7 +343,7 @@ func testLockExpires(t *testing.T, f *fixture) {
 	if took < short {
 		t.Errorf("the lock was free after %s, before its TTL was over", took)
 	}
-	want(t, f.Lock.Renew(t.Context(), lease.ID()), registry.ErrSessionGone)
+	want(t, f.Lock.Renew(t.Context(), lease.ID()), cluster.ErrSessionGone)
 
 	// Another node can renew the session.
 	next := f.acquire(t, short)
@@ -364,12 +364,12 @@ func testAdopt(t *testing.T, f *fixture) {
 	}
 	must(t, again.Update(ctx, cluster.Leader{Node: "a", Epoch: 1, Ready: true}))
 	_, err = f.Lock.Adopt(ctx, "b", 1)
-	want(t, err, registry.ErrSessionGone)
+	want(t, err, cluster.ErrSessionGone)
 	_, err = f.Lock.Adopt(ctx, "a", 2)
-	want(t, err, registry.ErrSessionGone)
+	want(t, err, cluster.ErrSessionGone)
 	must(t, again.Release(ctx))
 	_, err = f.Lock.Adopt(ctx, "a", 1)
-	want(t, err, registry.ErrSessionGone)
+	want(t, err, cluster.ErrSessionGone)
 }
 
 func testRelease(t *testing.T, f *fixture) {
@@ -385,7 +385,7 @@ func testRelease(t *testing.T, f *fixture) {
 	if l := f.view(t).Leader; l.Ready || l.Held || l.Timeline != 4 {
 		t.Errorf("released leader: %+v", l)
 	}
-	want(t, lease.Update(ctx, cluster.Leader{Node: "a"}), registry.ErrSessionGone)
+	want(t, lease.Update(ctx, cluster.Leader{Node: "a"}), cluster.ErrSessionGone)
 	if n := len(f.sessions(t)); n != 0 {
 		t.Errorf("%d sessions are left, want 0", n)
 	}

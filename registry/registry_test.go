@@ -296,7 +296,7 @@ func testSync(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	set := cluster.SyncSet{Epoch: 1, Active: "a", Members: []string{"b"}, K: 1}
 	_, err := f.Store.SetSync(ctx, "5f3a6e5c-0000-0000-0000-000000000000", 0, set)
-	want(t, err, registry.ErrSessionGone)
+	want(t, err, cluster.ErrSessionGone)
 	lease := f.acquire(t, long)
 	write := func(index uint64) bool {
 		ok, err := f.Store.SetSync(ctx, lease.ID(), index, set)
@@ -320,7 +320,7 @@ func testSync(t *testing.T, f *fixture) {
 	}
 	must(t, lease.Release(ctx))
 	_, err = f.Store.SetSync(ctx, lease.ID(), f.view(t).SyncIndex, set)
-	want(t, err, registry.ErrSessionGone)
+	want(t, err, cluster.ErrSessionGone)
 }
 
 func testMalformed(t *testing.T, f *fixture) {

@@ -278,8 +278,8 @@ func (c *Store) SetElected(ctx context.Context, seen cluster.View, a cluster.Ass
 // SetSync publishes the sync set if the key is still at index (0 if it does not exist), and returns
 // false otherwise. The index advances even if the set is unchanged.
 //
-// The session must hold the leader lock, or the error wraps ErrSessionGone. So a node that has seen
-// the lock free has also seen the final sync set.
+// The session must hold the leader lock, or the error wraps cluster.ErrSessionGone. So a node that
+// has seen the lock free has also seen the final sync set.
 func (c *Store) SetSync(ctx context.Context, session string, index uint64, s cluster.SyncSet) (ok bool, err error) {
 	err = c.transact(ctx, "publish the sync set",
 		&api.KVTxnOp{Verb: api.KVCheckSession, Key: keyLeader, Session: session},
@@ -290,7 +290,7 @@ func (c *Store) SetSync(ctx context.Context, session string, index uint64, s clu
 	case !refused:
 		return err == nil, err
 	case op == 0:
-		return false, fmt.Errorf("publish the sync set: %w", ErrSessionGone)
+		return false, fmt.Errorf("publish the sync set: %w", cluster.ErrSessionGone)
 	}
 	return false, nil
 }

@@ -311,11 +311,11 @@ func (s store) SetSync(ctx context.Context, session string, index uint64, set cl
 type locks struct{ *adapters }
 
 func (l locks) CheckHealth(ctx context.Context) error {
-	return wrapCheckFailing(l.reg.Lock.CheckHealth(ctx, cluster.SessionChecks()))
+	return l.reg.Lock.CheckHealth(ctx, cluster.SessionChecks())
 }
 
 func (l locks) Renew(ctx context.Context, session string) error {
-	return wrapSessionGone(l.reg.Lock.Renew(ctx, session))
+	return l.reg.Lock.Renew(ctx, session)
 }
 
 func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration, bound bool) (handlerrunner.Lease, error) {
@@ -325,7 +325,7 @@ func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration,
 	}
 	lease, err := l.reg.Lock.Acquire(ctx, v, ttl, checks)
 	if err != nil {
-		return nil, wrapCheckFailing(err)
+		return nil, err
 	}
 	return heldLease{lease}, nil
 }
@@ -333,9 +333,9 @@ func (l locks) Acquire(ctx context.Context, v cluster.Leader, ttl time.Duration,
 func (l locks) Adopt(ctx context.Context, epoch cluster.Epoch, ttl time.Duration) (handlerrunner.Lease, error) {
 	lease, err := l.reg.Lock.Adopt(ctx, l.host.Record.Node.Name, epoch)
 	if err != nil {
-		return nil, wrapSessionGone(err)
+		return nil, err
 	}
-	return heldLease{lease}, wrapSessionGone(lease.SetTTL(ctx, ttl))
+	return heldLease{lease}, lease.SetTTL(ctx, ttl)
 }
 
 type heldLease struct{ *registry.Lease }
@@ -345,26 +345,12 @@ func (h heldLease) Renew(ctx context.Context, ttl time.Duration) error {
 	if err == nil {
 		err = h.SetTTL(ctx, ttl)
 	}
-	return wrapSessionGone(err)
+	return err
 }
 
 func (h heldLease) Bind(ctx context.Context) error { return h.Lease.Bind(ctx, cluster.SessionChecks()) }
 
 func (h heldLease) Unbind(ctx context.Context) error { return h.Lease.Bind(ctx, nil) }
-
-func wrapCheckFailing(err error) error {
-	if errors.Is(err, registry.ErrCheckFailing) {
-		return fmt.Errorf("%w: %w", handlerrunner.ErrCheckFailing, err)
-	}
-	return err
-}
-
-func wrapSessionGone(err error) error {
-	if errors.Is(err, registry.ErrSessionGone) {
-		return fmt.Errorf("%w: %w", handlerrunner.ErrSessionGone, err)
-	}
-	return err
-}
 
 // units adapts the unit manager to handlerrunner.Units.
 type units struct {
