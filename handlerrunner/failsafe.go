@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -128,4 +129,39 @@ func (f *failsafe) confirmedNode() string {
 		return f.confirmed
 	}
 	return ""
+}
+
+const (
+	// maxFailsafe is how long the lease continues while other nodes reach Consul and this one does
+	// not. After a partition, TCP's backoff can stall the agent's connection for that long. A longer
+	// TTL stretches it, because consul-watcher then repairs a broken link later.
+	maxFailsafe = 15 * leaseTTL
+	// outageTTLs is after how many TTLs without a standby's renewal the count towards maxFailsafe
+	// restarts. A shorter gap may be a slow renewal. In a longer one, a Consul that works drops the
+	// session, and the standbys refuse to confirm.
+	outageTTLs = 2
+)
+
+// failsafeLimit counts towards maxFailsafe. A successful renewal resets it to the zero value.
+type failsafeLimit struct {
+	aloneSince time.Time // since when other nodes reach Consul and this one does not
+	gapSince   time.Time // since when they do not reach it either; zero while they do
+}
+
+// isReached reports whether failsafe mode must end.
+func (l failsafeLimit) isReached(now time.Time, ttl time.Duration) bool {
+	return !l.aloneSince.IsZero() && l.gapSince.IsZero() && now.Sub(l.aloneSince) >= stretched(maxFailsafe, ttl)
+}
+
+// next returns the count after the standbys have said whether any of them reached Consul.
+func (l failsafeLimit) next(asked time.Time, consulReached bool, ttl time.Duration) failsafeLimit {
+	switch {
+	case consulReached:
+		return failsafeLimit{aloneSince: cmp.Or(l.aloneSince, asked)}
+	case l.gapSince.IsZero():
+		l.gapSince = asked
+	case asked.Sub(l.gapSince) >= outageTTLs*ttl:
+		l.aloneSince = time.Time{}
+	}
+	return l
 }

@@ -1,6 +1,7 @@
 package handlerrunner
 
 import (
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -27,4 +28,29 @@ func TestConfirmationLastsAsLongAsTheLease(t *testing.T) {
 			t.Errorf("after the lease, b confirms %q, want no node", got)
 		}
 	})
+}
+
+func TestFailsafeLimit(t *testing.T) {
+	// Each character is one TTL. In it a standby reaches Consul (+), or none does (-).
+	alone := func(ttls int) string { return strings.Repeat("+", ttls) }
+	for rounds, want := range map[string]bool{
+		"":                      false,
+		alone(14):               false,
+		alone(15):               true,
+		alone(15) + "-":         false,
+		"+--" + alone(12):       true,
+		"+---" + alone(14):      false,
+		"+---" + alone(15):      true,
+		strings.Repeat("-", 60): false,
+	} {
+		var limit failsafeLimit
+		now := time.Unix(1, 0)
+		for _, round := range rounds {
+			limit = limit.next(now, round == '+', leaseTTL)
+			now = now.Add(leaseTTL)
+		}
+		if got := limit.isReached(now, leaseTTL); got != want {
+			t.Errorf("after %q: got %v, want %v", rounds, got, want)
+		}
+	}
 }

@@ -1,7 +1,6 @@
 package handlerrunner
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,14 +28,6 @@ const (
 const (
 	// recoveryTTLs is for how many TTLs after an outage Consul may still drop the session.
 	recoveryTTLs = 8
-	// outageTTLs is after how many TTLs without a standby's renewal the count towards maxFailsafe
-	// restarts. A shorter gap may be a slow renewal. In a longer one, a Consul that works drops the
-	// session, and the standbys refuse to confirm.
-	outageTTLs = 2
-	// maxFailsafe is how long the lease continues while other nodes reach Consul and this one does
-	// not. After a partition, TCP's backoff can stall the agent's connection for that long. A longer
-	// TTL stretches it, because consul-watcher then repairs a broken link later.
-	maxFailsafe = 15 * leaseTTL
 	// releaseTimeout bounds the release of the lock; by then the session has expired. After a lease
 	// has run out, the session is nearly gone, and a node that is cut off should not wait.
 	releaseTimeout        = 2 * leaseTTL
@@ -201,14 +192,13 @@ func (k *leaseKeeper) extendForFence(d time.Duration) {
 
 // renewal is the result of one attempt to extend the lease.
 type renewal struct {
-	lease      Lease
-	asked      time.Time // before the deciding request was sent
-	err        error     // not nil: the lease is not extended
-	disturbed  bool      // the plain renewal has failed
-	failsafe   bool      // confirmations of standbys have replaced it
-	gone       bool      // the session has ended for good
-	aloneSince time.Time // since when other nodes reach Consul and this one does not
-	gapSince   time.Time // since when they do not reach it either; zero while they do
+	lease     Lease
+	asked     time.Time // before the deciding request was sent
+	err       error     // not nil: the lease is not extended
+	disturbed bool      // the plain renewal has failed
+	failsafe  bool      // confirmations of standbys have replaced it
+	gone      bool      // the session has ended for good
+	limit     failsafeLimit
 }
 
 // renew renews the session. If that fails, it takes the lock again or asks the standbys.
@@ -220,11 +210,10 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 	if r.err == nil || ctx.Err() != nil {
 		return r
 	}
-	r.disturbed, r.asked = true, time.Now()
-	r.aloneSince, r.gapSince = before.aloneSince, before.gapSince
+	r.disturbed, r.asked, r.limit = true, time.Now(), before.limit
 	try, cancel = context.WithTimeout(ctx, ttl/2)
 	defer cancel()
-	switch limit := stretched(maxFailsafe, ttl); {
+	switch {
 	case errors.Is(r.err, cluster.ErrSessionGone):
 		// Consul has lost the session, or has learned of a failed check. That failure may be over.
 		// Right after an outage of Consul the checks mean nothing, because all have expired.
@@ -234,21 +223,15 @@ func (k *leaseKeeper) renew(ctx context.Context, before renewal, ttl time.Durati
 		if err == nil {
 			r.lease = again
 		}
-	case !r.aloneSince.IsZero() && r.gapSince.IsZero() && time.Since(r.aloneSince) >= limit:
-		r.err = fmt.Errorf("other nodes have reached Consul for %s, but this one has not; failsafe mode ends: %w", limit, r.err)
+	case r.limit.isReached(r.asked, ttl):
+		r.err = fmt.Errorf("other nodes have reached Consul for %s, but this one has not; failsafe mode ends: %w",
+			stretched(maxFailsafe, ttl), r.err)
 	default:
 		// Consul does not answer. That alone proves neither a partition nor another active node.
 		confirmed, consulReached := k.confirm(try, k.epoch)
+		r.limit = r.limit.next(r.asked, consulReached, ttl)
 		if confirmed {
 			r.err, r.failsafe = nil, true
-		}
-		switch {
-		case consulReached:
-			r.aloneSince, r.gapSince = cmp.Or(r.aloneSince, r.asked), time.Time{}
-		case r.gapSince.IsZero():
-			r.gapSince = r.asked
-		case r.asked.Sub(r.gapSince) >= outageTTLs*ttl:
-			r.aloneSince = time.Time{}
 		}
 	}
 	return r
