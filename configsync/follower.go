@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/internal/logs"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/statefile"
 )
@@ -292,12 +293,9 @@ func describeChanges(old, now files, kept string) string {
 			names = append(names, name)
 		}
 	}
-	if len(names) > most {
-		names = append(names[:most], fmt.Sprintf("%d more", len(names)-most))
-	}
 	text := ""
 	if len(names) > 0 {
-		text = " (" + strings.Join(names, ", ") + ")"
+		text = " (" + strings.Join(logs.CutList(names, most), ", ") + ")"
 	}
 	if kept != "" {
 		text += "; the previous version is " + kept

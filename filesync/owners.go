@@ -13,6 +13,7 @@ import (
 	"github.com/understudy-ha/understudy/filesync/accounts"
 	"github.com/understudy-ha/understudy/filesync/replica"
 	"github.com/understudy-ha/understudy/filesync/tree"
+	"github.com/understudy-ha/understudy/internal/logs"
 )
 
 // owners caches the results of package accounts. It is safe for concurrent use.
@@ -166,10 +167,7 @@ func unknownOwnersCondition(node string, owners []replica.UnknownOwner) conditio
 			missing[fmt.Sprintf("the group %.100q", o.Owner.Group)] = true
 		}
 	}
-	names := slices.Sorted(maps.Keys(missing))
-	if len(names) > most {
-		names = append(names[:most], fmt.Sprintf("%d more", len(names)-most))
-	}
+	names := logs.CutList(slices.Sorted(maps.Keys(missing)), most)
 	return condition{key: "unknown owners", message: fmt.Sprintf(
 		"some files on %s have only a number as their owner; create %s on %[1]s, and the next full scan repairs them", node, strings.Join(names, ", "))}
 }

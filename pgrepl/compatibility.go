@@ -8,6 +8,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/understudy-ha/understudy/internal/logs"
 )
 
 // collationsSQL lists the collations in use whose recorded version is not the one of this host. The
@@ -110,8 +112,5 @@ func (m mismatches) describe() string {
 const maxMismatches = 5
 
 func firstMismatches(all []string) string {
-	if more := len(all) - maxMismatches; more > 0 {
-		return fmt.Sprintf("%s; %d more", strings.Join(all[:maxMismatches], "; "), more)
-	}
-	return strings.Join(all, "; ")
+	return strings.Join(logs.CutList(all, maxMismatches), "; ")
 }

@@ -28,6 +28,14 @@ func Cut(text string, limit int) string {
 	return fmt.Sprintf("%s... (%d more bytes)", strings.ToValidUTF8(text[:limit], ""), len(text)-limit)
 }
 
+// CutList returns the first limit items. A last item, such as "3 more", counts the others.
+func CutList(items []string, limit int) []string {
+	if len(items) <= limit {
+		return items
+	}
+	return append(items[:limit:limit], fmt.Sprintf("%d more", len(items)-limit))
+}
+
 // CutValues returns a logger that cuts the message and each value of a call to limit bytes.
 func CutValues(log *slog.Logger, limit int) *slog.Logger {
 	return slog.New(cutter{log.Handler(), limit})

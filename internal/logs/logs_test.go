@@ -8,6 +8,15 @@ import (
 	"time"
 )
 
+func TestCutList(t *testing.T) {
+	items := []string{"a", "b", "c"}
+	for limit, want := range map[int]string{1: "a, 2 more", 3: "a, b, c"} {
+		if got := strings.Join(CutList(items, limit), ", "); got != want || items[1] != "b" {
+			t.Errorf("with the limit %d: got %q of %q, want %q", limit, got, items, want)
+		}
+	}
+}
+
 func TestLinesAreCutAndCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder
