@@ -25,7 +25,6 @@ var (
 	errForeign       = errors.New("Consul holds another cluster")
 	errLaterElection = errors.New("superseded by a later decision")
 	errLocked        = errors.New("the leader lock is held")
-	errCheckFails    = errors.New("a health check of the leader's session is failing")
 )
 
 // registry is a fake Consul. Its keys have an index for compare-and-set. A session ends when it is
@@ -398,7 +397,7 @@ func (l *fakeLease) move(ctx context.Context, bound bool) error {
 	}
 	defer l.h.w.mu.Unlock()
 	if bound && !l.h.checksPass() {
-		return errCheckFails
+		return cluster.ErrCheckFailing
 	}
 	next := r.session(s.node, s.ttl)
 	next.bound = bound
