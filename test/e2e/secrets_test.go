@@ -76,7 +76,8 @@ func TestSecrets(t *testing.T) {
 func (g *testCluster) replaceGossipKey(t *testing.T, from string, members int) {
 	t.Helper()
 	was := g.gossipKey(t, from)
-	expect(t, g.command(t, from, "certs", "rotate", "--gossip"), 0, fmt.Sprintf("Consul's gossip has a new key, on %d members.", members))
+	expect(t, g.command(t, from, "certs", "rotate", "--gossip"), 0, fmt.Sprintf("Consul's gossip has a new key, on %d members.", members),
+		"Forged gossip outlasts the old key.")
 	now := g.gossipKey(t, from)
 	if now == was {
 		t.Error("the gossip key has not changed")
