@@ -265,10 +265,12 @@ func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, on
 	if !d.Kind.HasDatabase() {
 		return nil
 	}
-	signal, cancelSignal := d.signalSoon(ctx, timeout)
+	byUnit, stopWaiting := context.WithCancel(ctx)
+	defer stopWaiting()
+	signal, cancelSignal := d.signalSoon(ctx, timeout, stopWaiting)
 	defer cancelSignal()
 	began := time.Now()
-	if err := d.stopUnit(ctx, timeout, onKill); err != nil {
+	if err := d.stopUnit(byUnit, timeout, onKill); err != nil {
 		// While the host shuts down, polkit is gone, and systemd refuses. A signal still works.
 		if pid, bySignal := signal(); pid == 0 || bySignal != nil {
 			return fmt.Errorf("fence: %w", errors.Join(err, bySignal))
@@ -284,18 +286,22 @@ func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, on
 
 // signalSoon stops the server through postgres-helper after signalAfter, because systemd or polkit
 // may hang. A server that is shutting down already ignores the signal. signal sends it at once,
-// unless it has been sent, and waits for the result of StopServer.
-func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration) (signal func() (int, error), cancel context.CancelFunc) {
+// unless it has been sent, and waits for the result of StopServer. If the signal has ended the server
+// and its unit, signalSoon calls stopped.
+func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration, stopped func()) (signal func() (int, error), cancel context.CancelFunc) {
 	ctx, cancel = context.WithCancel(ctx)
 	now, done := make(chan struct{}), make(chan struct{})
 	var pid int
 	var err error
 	go func() {
-		defer close(done)
 		if err = wait.SleepOrWake(ctx, signalAfter, now); err == nil {
 			try, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
 			defer cancel()
 			pid, err = d.Postgres.StopServer(try, timeout)
+		}
+		close(done)
+		if pid != 0 && err == nil && d.waitForUnitEnd(ctx) == nil {
+			stopped()
 		}
 	}()
 	return func() (int, error) {
@@ -303,6 +309,16 @@ func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration) (
 		<-done
 		return pid, err
 	}, cancel
+}
+
+// waitForUnitEnd waits until PostgreSQL's unit has ended. That question needs no polkit.
+func (d *localDatabase) waitForUnitEnd(ctx context.Context) error {
+	for wait.Sleep(ctx, signalAfter) == nil {
+		if unit, err := d.Units.Observe(ctx, d.PostgresUnit); err == nil && unit.Running == cluster.No && !unit.Busy {
+			return nil
+		}
+	}
+	return ctx.Err()
 }
 
 // promote ends recovery. If it fails, the server counts as a primary until it has stopped.
@@ -335,8 +351,8 @@ func (d *localDatabase) stopUnit(ctx context.Context, timeout time.Duration, onK
 	fast, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	err := d.Units.Stop(fast, d.PostgresUnit)
-	if err == nil {
-		return nil
+	if err == nil || ctx.Err() != nil {
+		return err
 	}
 	d.Log.Warn("PostgreSQL's unit has not stopped; killing it", "timeout", timeout, "error", err)
 	kill, cancel := context.WithTimeout(ctx, observeTimeout)

@@ -25,6 +25,7 @@ type fakeUnits struct {
 	began map[string]bool          // such a start is under way
 
 	refuses       bool // polkit has stopped, as during a shutdown
+	polkitHangs   bool // a stop or a kill of PostgreSQL's unit gets no answer
 	unkillable    bool // PostgreSQL waits for its disk, so SIGKILL does not end it
 	commitsAtStop bool // the leader unit writes to the database when it is stopped
 }
@@ -98,6 +99,9 @@ func (u *fakeUnits) Stop(ctx context.Context, unit string) error {
 	if err := u.h.elapse(ctx, 10*time.Millisecond); err != nil {
 		return err
 	}
+	if err := u.askPolkit(ctx, unit); err != nil {
+		return err
+	}
 	if err := u.h.w.waitUntil(ctx, func() bool { return unit != leaderUnit || !u.up[unit] || !u.h.leaderUnitHangs }); err != nil {
 		return err
 	}
@@ -133,6 +137,9 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 	if err := u.h.elapse(ctx, time.Millisecond); err != nil {
 		return err
 	}
+	if err := u.askPolkit(ctx, unit); err != nil {
+		return err
+	}
 	u.h.w.mu.Lock()
 	defer u.h.w.mu.Unlock()
 	if u.stuck[unit] || u.refuses {
@@ -144,6 +151,10 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 		u.h.pg.stop(false)
 	}
 	return nil
+}
+
+func (u *fakeUnits) askPolkit(ctx context.Context, unit string) error {
+	return u.h.w.waitUntil(ctx, func() bool { return unit != pgUnit || !u.polkitHangs })
 }
 
 // run reports whether a unit runs. The caller holds the world's lock.

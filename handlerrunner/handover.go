@@ -373,6 +373,9 @@ func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Tim
 	if err != nil {
 		return err
 	}
+	if view.Elected.Epoch > h.state.get().LockEpoch && view.Elected.Node != h.Node {
+		return nil
+	}
 	if l := view.Leader; view.Elected.Epoch != h.state.get().LockEpoch || l.Held && l.Node != h.Node {
 		return fmt.Errorf("%s was elected meanwhile", view.Elected.Node)
 	}

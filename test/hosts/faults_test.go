@@ -28,6 +28,7 @@ func (h *testCluster) injectFaults() {
 	for range 3 {
 		r.outage("hand-over", address.timed(h.handOver))
 	}
+	r.outage("hand-over, and polkit hangs", h.polkitHangs)
 	for range 2 {
 		r.outage("power cut", address.timed(h.powerCut(r)))
 	}
@@ -73,6 +74,18 @@ func (h *testCluster) startClient() (w *probe.Writer, stop func()) {
 
 func (h *testCluster) handOver(before rig.Status) {
 	h.script(before.Active, "sudo understudy cluster set-active "+before.Standbys()[0])
+}
+
+// polkitHangs freezes polkit between the stop of the leader unit and that of PostgreSQL. Debian
+// 12's polkit hangs now and then by itself. The hand-over must still reach its target.
+func (h *testCluster) polkitHangs(before rig.Status) {
+	const dropIn = "/run/systemd/system/notes-worker.service.d/polkit.conf"
+	h.script(before.Active, `printf '[Service]\nExecStopPost=+systemctl kill --signal=STOP polkit\n' | sudo install -D -m 644 /dev/stdin `+dropIn+`
+sudo systemctl daemon-reload
+sudo understudy cluster set-active `+before.Standbys()[1]+`
+sudo rm `+dropIn+`
+sudo systemctl daemon-reload
+sudo systemctl kill --signal=CONT polkit`)
 }
 
 func (h *testCluster) killPostgres() string {
