@@ -219,9 +219,17 @@ func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
 }
 
 // Delete deletes backups, and the data that no other backup needs.
+//
+// restic moves the other data into new files. While the repository is unmounted, it would save
+// those below the mount point, and later delete the old ones. It opens a new file for reading too,
+// so readable prevents that, as it does for a backup.
 func (r *Repository) Delete(ctx context.Context, progress func(string), ids ...string) error {
-	return r.unlocking(ctx, command.Op{Label: "delete backups of files", Argv: append([]string{"forget", "--prune"}, ids...), Background: true,
-		Env: []string{showProgress}, Out: deleteProgress(progress)})
+	op := command.Op{Label: "delete backups of files", Argv: append([]string{"forget", "--prune"}, ids...), Background: true,
+		Env: []string{showProgress}, Out: deleteProgress(progress)}
+	if _, err := os.Stat(r.Location); err == nil { // not with S3, or if an NFS server refuses root
+		op.Readable = r.readable("", nil)
+	}
+	return r.unlocking(ctx, op)
 }
 
 var elapsedTime = regexp.MustCompile(`^\[[\d:]+\]`)
