@@ -34,7 +34,7 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 		}
 	}
 	switch {
-	case errors.Is(err, ErrEmpty) && !state.Since.IsZero() && !takeOver:
+	case errors.Is(err, ErrEmpty) && (wasOn || !state.Since.IsZero()) && !takeOver:
 		return fmt.Errorf("%w. To start over in an empty one, add --take-over", err)
 	case err != nil && !errors.Is(err, ErrEmpty):
 		return err

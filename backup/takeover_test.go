@@ -127,6 +127,14 @@ func TestBackupsOffAndOnAgain(t *testing.T) {
 	n.update(t, func(*backups.State) {})
 	must(t, n.step(ctx))
 
+	dir := n.host.Config.Backup.Repository
+	n.update(t, turnOff)
+	must(t, errors.Join(os.Rename(dir+"/database", dir+"/unmounted"), os.Rename(dir+"/files", dir+"/unmounted/files")))
+	if err := n.repo.TurnOn(ctx, n.reg, false); !errors.Is(err, ErrEmpty) {
+		t.Fatalf("the repository is not mounted, and the command ends with %v", err)
+	}
+	must(t, errors.Join(os.Rename(dir+"/unmounted/files", dir+"/files"), os.Rename(dir+"/unmounted", dir+"/database")))
+
 	backUpFilesAs("another")
 	n.update(t, turnOff)
 	if err := n.repo.TurnOn(ctx, n.reg, true); !strings.Contains(errorText(err), "empty repository") {
