@@ -316,3 +316,45 @@ func TestIncompleteCopyWithTheSameInode(t *testing.T) {
 	a.run()
 	eventually(t, "a has both files again", func() bool { return a.read("cut") == "whole" && a.read("not copied") == "1" })
 }
+
+// Both hosts boot without their disks, and an earlier move has left a copy under each mount point.
+func TestOldCopiesOnAllManagersReplaceNothing(t *testing.T) {
+	for _, end := range []string{"the disks return", "the operator accepts it"} {
+		t.Run(end, func(t *testing.T) {
+			_, a, b := pair(t)
+			a.write("x", "old")
+			a.write("removed", "old")
+			a.sendTo(b)
+			old := a.contents()
+			a.copyFolder()
+			b.copyFolder()
+			a.write("x", "new")
+			must(t, os.Remove(a.path("removed")))
+			a.sendTo(b)
+			b.stop()
+			a.swapDisk("copy", func() {})
+			b.swapDisk("copy", func() {})
+			a.write("created", "meanwhile") // it shows that the nodes have compared their indexes
+			has(t, "created", "meanwhile", b)
+			if err := a.wait(1500*time.Millisecond, b); err == nil || a.report().OldCopy == "" {
+				t.Errorf("the old files count as current: the wait returns %v, and a reports %+v", err, a.report())
+			}
+			want := map[string]string{"x": "new"}
+			if end == "the disks return" {
+				b.swapDisk("copy", func() {})
+				a.sendTo(b)
+				a.swapDisk("copy", func() {})
+			} else {
+				must(t, os.Remove(a.engine.folders[0].oldCopyFile()))
+				want = old
+			}
+			a.sendTo(b)
+			if got := b.read("x"); got != want["x"] {
+				t.Fatalf("b has %v", b.contents())
+			}
+			want["created"] = "meanwhile"
+			allHave(t, want, a, b)
+			eventually(t, "the reports end", func() bool { return a.report().OldCopy+b.report().OldCopy == "" })
+		})
+	}
+}

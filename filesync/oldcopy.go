@@ -31,11 +31,18 @@ func (f *folder) isOldCopy() bool {
 	return err == nil
 }
 
+// applyOldCopy tells the replica whether oldCopyFile exists, and returns that.
+func (f *folder) applyOldCopy() bool {
+	isOld := f.isOldCopy()
+	f.with(func(r *replica.Replica) { r.SetOldCopy(isOld) })
+	return isOld
+}
+
 // followOldCopy deletes oldCopyFile when the folder has caught up, or no other manager is left.
 func (s *session) followOldCopy() error {
 	readySince := map[*replica.Peer]time.Time{} // a peer that connects again is a new key
 	return s.every(time.Second, func() error {
-		if !s.isOldCopy() || !s.engine.role.get().alone && !s.hasCaughtUp(readySince) {
+		if !s.applyOldCopy() || !s.engine.role.get().alone && !s.hasCaughtUp(readySince) {
 			return nil
 		}
 		if err := s.engine.stateDir.remove(s.oldCopyFile()); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -46,11 +53,13 @@ func (s *session) followOldCopy() error {
 }
 
 // hasCaughtUp reports whether a manager is ready, and the folder has what each such manager had
-// when it became ready. Later changes do not count, because some uploads always wait.
+// when it became ready. Later changes do not count, because some uploads always wait. A
+// suspect file shows that no manager has had anything to replace it with.
 func (f *folder) hasCaughtUp(readySince map[*replica.Peer]time.Time) bool {
 	var compared, behind bool
 	f.with(func(r *replica.Replica) {
 		now := time.Now()
+		behind = r.HasSuspects()
 		for _, p := range r.Peers() {
 			if !p.Ready() || p.Runner {
 				delete(readySince, p)
@@ -79,7 +88,7 @@ func (e *Engine) oldCopyMessage(role roleState) string {
 			advice = "Stop the application, or its writes replace newer files. Start another manager, if none runs"
 		}
 		return fmt.Sprintf("the folder %s is an old copy, and has not caught up with another manager yet. %s. "+
-			"If none will return, accept the old files: delete %s on %s", f.Name, advice, f.oldCopyFile(), e.opts.Name)
+			"If you have the right disk, mount it. If the newer files will not return, accept the old files: delete %s on %s", f.Name, advice, f.oldCopyFile(), e.opts.Name)
 	}
 	return ""
 }

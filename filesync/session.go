@@ -77,6 +77,7 @@ func runSession(ctx context.Context, f *folder) (err error) {
 		if err := s.closeTermAfterBoot(s.extendFirstScan); err != nil {
 			return err
 		}
+		f.applyOldCopy()
 		f.setState(s, nil)
 		for _, large := range []bool{false, true} {
 			group.Go(func() error { return s.scanChanges(large) })

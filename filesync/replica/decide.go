@@ -188,7 +188,7 @@ func (r *Replica) decideOnActive(name string, mine *Entry) Step {
 	o, ok := r.bestOffer(name)
 	_, isOpen := r.open[name]
 	switch {
-	case mine.Suspect && !r.alone && !slices.ContainsFunc(r.peers, r.takesFrom):
+	case mine.Suspect && !ok && !r.alone && (r.oldCopy || !slices.ContainsFunc(r.peers, r.takesFrom)):
 		return Step{Action: Later}
 	case !ok && mine.Unversioned():
 		return r.keep(name, mine, absent)

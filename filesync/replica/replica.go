@@ -27,6 +27,7 @@ type Replica struct {
 	Config
 	active  string // the active node; empty: unknown
 	alone   bool   // the cluster has no other manager
+	oldCopy bool   // see SetOldCopy
 	counter uint64 // the last value that ID has used in a version
 
 	dirs        map[string]map[string]*Entry // by directory, then by name
@@ -139,6 +140,21 @@ func (r *Replica) SetActive(node string) {
 // SetAlone records whether this node is the only manager. It then waits for no other version of a
 // suspect file.
 func (r *Replica) SetAlone(alone bool) { r.alone = alone }
+
+// SetOldCopy records whether the folder is an old copy that has not caught up. Its suspect files
+// then get no version. The other managers may have old copies too, and a version would conflict
+// with the newer file when a right disk returns.
+func (r *Replica) SetOldCopy(oldCopy bool) { r.oldCopy = oldCopy }
+
+// HasSuspects reports whether a file is suspect.
+func (r *Replica) HasSuspects() bool {
+	for name := range r.unversioned {
+		if r.Get(name).Suspect {
+			return true
+		}
+	}
+	return false
+}
 
 // reconsider makes Todo list every name that is not the same everywhere.
 func (r *Replica) reconsider() {
