@@ -153,6 +153,7 @@ func (p *follower) markLoaded(units []string) error {
 	if s.Pending || len(s.Due) == len(p.state.Due) {
 		return nil
 	}
+	p.state = s // also if the disk is full, or each round would restart the units again
 	return p.save(s)
 }
 

@@ -5,6 +5,8 @@ import (
 	"os"
 	"syscall"
 	"testing"
+
+	"github.com/understudy-ha/understudy/cluster"
 )
 
 // smallDisk gives a host's revisions and versions a disk of their own. It returns functions that
@@ -80,4 +82,25 @@ func TestEditThatAFormerActiveNodeCannotRecordIsUndone(t *testing.T) {
 	a.has("secret", "one")
 	b.has("secret", "one")
 	b.has(b.reported("in place of")+"/secret", "tw")
+}
+
+// The disk fills up after the install. A restart in each round would keep the application down.
+func TestAFullDiskCausesOneRestart(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	hosts := newHosts(t, "a", "b")
+	a, b := hosts[0], hosts[1]
+	fill, _ := b.smallDisk()
+	b.maintenance = &cluster.Maintenance{}
+	b.follow(a)
+	fill()
+	b.maintenance = nil
+	for range 3 {
+		b.lead(2, a)
+	}
+	if b.restarts != 1 {
+		t.Errorf("the unit was restarted %d times", b.restarts)
+	}
 }
