@@ -219,6 +219,11 @@ func replaceActive(ctx context.Context, name string,
 	handOver func(context.Context) error, waitForActive func(context.Context) (string, error),
 ) error {
 	if err := handOver(ctx); err != nil {
+		ctx, cancel := context.WithTimeout(ctx, answerTimeout)
+		defer cancel()
+		if active, waitErr := waitForActive(ctx); waitErr == nil && active != name {
+			return nil // a failover has replaced it meanwhile
+		}
 		return err
 	}
 	for done := 1; ; done++ {

@@ -46,6 +46,26 @@ func TestRemovalHandsOverAgain(t *testing.T) {
 	}
 }
 
+// A node that freezes or dies in its hand-over is replaced by a failover. An error would advise
+// --force, which also skips the checks for commits and for Consul's quorum.
+func TestRemovalContinuesAfterAFailover(t *testing.T) {
+	refused := errors.New("the hand-over has failed")
+	for active, want := range map[string]error{"beta": nil, "alpha": refused, "": refused} {
+		synctest.Test(t, func(t *testing.T) {
+			waitForActive := func(ctx context.Context) (string, error) {
+				if active == "" {
+					<-ctx.Done()
+				}
+				return active, ctx.Err()
+			}
+			err := replaceActive(t.Context(), "alpha", func(context.Context) error { return refused }, waitForActive)
+			if !errors.Is(err, want) {
+				t.Errorf("with the active node %q: error %v, want %v", active, err, want)
+			}
+		})
+	}
+}
+
 // A removed node may read only its tombstone. So it knows no members, and refuses their calls.
 func TestRemovalWaitsUntilTheNodeHasLeft(t *testing.T) {
 	const callsWhileStopping = 4
