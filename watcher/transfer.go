@@ -26,7 +26,7 @@ type moves struct {
 type leadership struct {
 	isLeader  bool      // the local Consul server is the Raft leader
 	active    bool      // this node is active and open to clients
-	standby   bool      // this node is a manager, and another one is active and open
+	standby   bool      // this node is a manager, and another one is active, open and answers
 	lacksLink bool      // this node is a manager, and reaches fewer voters than a witness
 	since     time.Time // when the Raft leader or the active node last changed
 	others    []string  // managers that answer and lack none of this node's links, sorted
@@ -58,7 +58,8 @@ func compareLinks(self string, answering []cluster.Node, reached []string) (miss
 // voters in turn.
 //
 // A witness comes first, and a standby yields to it too. When the only standby dies, writes wait
-// until the sync set has shrunk, and that needs Consul. Nothing waits for a witness.
+// until the sync set has shrunk, and that needs Consul. Nothing waits for a witness. But a standby
+// keeps the role while the active node is silent: a new leader restarts the TTL of the lock.
 //
 // A node that does not reach the Raft leader can neither be active nor follow. So a manager takes
 // the leadership from a voter with a broken link. A witness's token cannot transfer it, so a leader
@@ -110,10 +111,11 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	o := w.members.Options
+	isActive := func(n cluster.Node) bool { return n.Name == w.active.leader.Node }
 	l := leadership{
 		isLeader: w.raft.has == cluster.Yes && w.raft.node == w.Node && now.Sub(w.raft.at) <= o.Stretch(freshFor),
 		active:   w.active.self,
-		standby:  w.active.peer,
+		standby:  w.active.peer && slices.ContainsFunc(answering, isActive),
 		since:    laterOf(w.raft.from, w.active.from),
 		moves:    w.moves,
 	}

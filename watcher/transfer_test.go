@@ -143,6 +143,25 @@ func TestRaftLeaderYieldsToAWitnessWithMoreLinks(t *testing.T) {
 	})
 }
 
+// The active node2 dies as Consul's leader, and the standby node1 takes that role. Each new
+// leader restarts the TTL of the lock's session, so a transfer would delay the failover.
+func TestRaftLeaderStaysWhileTheActiveIsSilent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, v := healthyTrio(t), trioWithWitness("node3")
+		n := b.network
+		n.leader = "node2"
+		defer b.run()()
+		b.views <- v
+		n.wantTransfers(t, 20*time.Second)
+
+		n.change(func() { n.leader, n.peers["node2"] = "node1", syscall.EHOSTUNREACH })
+		n.wantTransfers(t, time.Minute)
+
+		n.change(func() { n.peers["node2"] = nil })
+		n.wantTransfers(t, freshFor, "node3")
+	})
+}
+
 // Probes of the witness node3 keep timing out, as on a link that loses packets. As Consul's leader
 // it would cost the active node its lease. If all probes of node1 do, its own link is the bad one.
 func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
