@@ -141,9 +141,14 @@ func (q *Queue) declare(ctx context.Context, declared config.Jobs) error {
 	return q.pool.SendBatch(ctx, &batch).Close()
 }
 
-// Start begins to deliver jobs, first those that were under way when the last term ended.
+// Start begins to deliver jobs, first those that have an open attempt. Any other job could take the
+// place of such an attempt, which would then run beside it until its lease ends.
 func (q *Queue) Start(ctx context.Context) error {
 	if err := q.Requeue(ctx, 0); err != nil {
+		return err
+	}
+	if _, err := q.pool.Exec(ctx, `update river_job set priority = 2 where state in ('available', 'scheduled') and priority = 1
+		and not exists (select from attempts where job_id = id and outcome is null)`); err != nil {
 		return err
 	}
 	return q.river.Start(ctx)
