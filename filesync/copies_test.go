@@ -163,6 +163,26 @@ func TestAnOldCopyIsReportedUntilItHasCaughtUp(t *testing.T) {
 	}
 }
 
+// The standby was off when x was written, so only the replaced disk has the newer x.
+func TestAWaitNamesAnOldCopyThatNoManagerCanRepair(t *testing.T) {
+	_, a, b := pair(t)
+	b.stop()
+	a.write("x", "old")
+	a.sendTo()
+	a.copyFolder()
+	a.write("x", "new")
+	a.sendTo()
+	a.swapDisk("copy", b.run)
+	a.write("created", "meanwhile") // it shows that the nodes have compared their indexes
+	has(t, "created", "meanwhile", b)
+	if err := a.wait(time.Millisecond, b); !errors.Is(err, errUnrepaired) {
+		t.Errorf("the wait returns %v", err)
+	}
+	must(t, os.Remove(a.engine.folders[0].oldCopyFile()))
+	a.sendTo(b)
+	allHave(t, map[string]string{"x": "old", "created": "meanwhile"}, a, b)
+}
+
 func TestTheOnlyManagerReportsNoOldCopy(t *testing.T) {
 	st, s := running(t, "a")
 	a := s[0]

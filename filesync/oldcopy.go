@@ -11,6 +11,9 @@ import (
 	"github.com/understudy-ha/understudy/node/statefile"
 )
 
+// errUnrepaired ends a wait on the active node. It can last until an operator acts.
+var errUnrepaired = errors.New("the folder is an old copy, and no other manager has replaced its outdated files yet")
+
 // oldCopyFile exists from the first scan of an old copy until the folder has caught up with another
 // manager. The index cannot tell: after that scan it describes the copy, which then lacks nothing.
 // An operator deletes the file to accept the copy.
@@ -53,8 +56,8 @@ func (s *session) followOldCopy() error {
 }
 
 // hasCaughtUp reports whether a manager is ready, and the folder has what each such manager had
-// when it became ready. Later changes do not count, because some uploads always wait. A
-// suspect file shows that no manager has had anything to replace it with.
+// when it became ready. Later changes do not count, because some uploads always wait. A folder with
+// a suspect file has not caught up, even if no manager has anything to replace that file with.
 func (f *folder) hasCaughtUp(readySince map[*replica.Peer]time.Time) bool {
 	var compared, behind bool
 	f.with(func(r *replica.Replica) {
@@ -85,10 +88,12 @@ func (e *Engine) oldCopyMessage(role roleState) string {
 		}
 		advice := "Keep file-sync running on another manager"
 		if role.active == e.opts.Name {
-			advice = "Stop the application, or its writes replace newer files. Start another manager, if none runs"
+			advice = "Stop the application, or its writes replace newer files. Start another manager, if none runs. " +
+				"Those that run may lack the newer files too"
 		}
 		return fmt.Sprintf("the folder %s is an old copy, and has not caught up with another manager yet. %s. "+
-			"If you have the right disk, mount it. If the newer files will not return, accept the old files: delete %s on %s", f.Name, advice, f.oldCopyFile(), e.opts.Name)
+			"If you have the right disk, mount it. If the newer files will not return, accept the old files: delete %s on %s",
+			f.Name, advice, f.oldCopyFile(), e.opts.Name)
 	}
 	return ""
 }

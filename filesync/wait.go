@@ -157,10 +157,13 @@ func (f *folder) waitForSession(ctx context.Context, isMet func(*replica.Replica
 		})
 		return done
 	})
-	if problem == nil && err != nil {
-		problem = fmt.Errorf("the scan has not finished: %w", err)
+	switch {
+	case problem != nil || err == nil:
+		return s, problem
+	case s != nil && f.isOldCopy():
+		return s, fmt.Errorf("%w: %w", err, errUnrepaired)
 	}
-	return s, problem
+	return s, fmt.Errorf("the scan has not finished: %w", err)
 }
 
 // indexChanges returns when the index has every change that was made before the call. Unlike
