@@ -24,7 +24,8 @@ func (r *Repository) TurnOn(ctx context.Context, reg *registry.Client, takeOver 
 	owner, since := contents.owner()
 	self := r.host.Record.Info
 	isOurs := owner == "" || owner == self.ID
-	// The WAL may be this cluster's own if its backups are on, or were on before.
+	// If backups are on or were on before, the WAL may be this cluster's own, and an empty repository
+	// may be a missing mount.
 	wasOn := isOurs && !state.Runs[backups.Database].Began.IsZero()
 	for _, db := range contents.Database.Databases {
 		if state.Since.IsZero() && !wasOn && db.SystemID == self.SystemID {

@@ -220,9 +220,9 @@ func (r *Repository) unlocking(ctx context.Context, op command.Op) error {
 
 // Delete deletes backups, and the data that no other backup needs.
 //
-// restic moves the other data into new files. While the repository is unmounted, it would save
-// those below the mount point, and later delete the old ones. It opens a new file for reading too,
-// so readable prevents that, as it does for a backup.
+// restic moves the remaining data into new files. While the repository is unmounted, it would save
+// those below the mount point, and later delete the old ones. Op.Readable prevents that, because
+// restic opens each new file for reading too.
 func (r *Repository) Delete(ctx context.Context, progress func(string), ids ...string) error {
 	op := command.Op{Label: "delete backups of files", Argv: append([]string{"forget", "--prune"}, ids...), Background: true,
 		Env: []string{showProgress}, Out: deleteProgress(progress)}
