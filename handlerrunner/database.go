@@ -270,7 +270,8 @@ func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, on
 	signal, cancelSignal := d.signalSoon(ctx, timeout, stopWaiting)
 	defer cancelSignal()
 	began := time.Now()
-	if err := d.stopUnit(byUnit, timeout, onKill); err != nil {
+	err := d.stopUnit(byUnit, timeout, onKill)
+	if hasEnded := byUnit.Err() != nil && ctx.Err() == nil; err != nil && !hasEnded {
 		// While the host shuts down, polkit is gone, and systemd refuses. A signal still works.
 		if pid, bySignal := signal(); pid == 0 || bySignal != nil {
 			return fmt.Errorf("fence: %w", errors.Join(err, bySignal))
@@ -286,11 +287,14 @@ func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, on
 
 // signalSoon stops the server through postgres-helper after signalAfter, because systemd or polkit
 // may hang. A server that is shutting down already ignores the signal. signal sends it at once,
-// unless it has been sent, and waits for the result of StopServer. If the signal has ended the server
-// and its unit, signalSoon calls stopped.
+// unless it has been sent, and waits for the result of StopServer.
+//
+// signalSoon calls stopped when a server that ran has ended with its unit. It may end before the
+// signal, because a stop asks polkit again after the shutdown has begun.
 func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration, stopped func()) (signal func() (int, error), cancel context.CancelFunc) {
 	ctx, cancel = context.WithCancel(ctx)
 	now, done := make(chan struct{}), make(chan struct{})
+	wasRunning := d.cached().Running == cluster.Yes
 	var pid int
 	var err error
 	go func() {
@@ -300,7 +304,7 @@ func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration, s
 			pid, err = d.Postgres.StopServer(try, timeout)
 		}
 		close(done)
-		if pid != 0 && err == nil && d.waitForUnitEnd(ctx) == nil {
+		if (pid != 0 || wasRunning) && err == nil && d.waitForUnitEnd(ctx) == nil {
 			stopped()
 		}
 	}()

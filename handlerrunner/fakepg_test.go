@@ -190,7 +190,7 @@ func (p *fakePG) StopServer(context.Context, time.Duration) (int, error) {
 		p.h.w.note(p.h.name, "stops PostgreSQL outside its unit")
 		p.stop(true)
 		return outsidePID, nil
-	case p.running && (p.h.units.refuses || p.h.units.polkitHangs):
+	case p.running && (p.h.units.refuses || p.h.units.polkitHangs != ""):
 		p.h.w.note(p.h.name, "stops PostgreSQL with a signal")
 		p.stop(true)
 		return unitPID, nil

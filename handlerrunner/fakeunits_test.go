@@ -24,8 +24,9 @@ type fakeUnits struct {
 	slow  map[string]time.Duration // how long a start takes, even if no caller waits
 	began map[string]bool          // such a start is under way
 
+	polkitHangs string // "before" or "after" systemd begins to stop PostgreSQL; empty if it works
+
 	refuses       bool // polkit has stopped, as during a shutdown
-	polkitHangs   bool // a stop or a kill of PostgreSQL's unit gets no answer
 	unkillable    bool // PostgreSQL waits for its disk, so SIGKILL does not end it
 	commitsAtStop bool // the leader unit writes to the database when it is stopped
 }
@@ -154,7 +155,12 @@ func (u *fakeUnits) Kill(ctx context.Context, unit string) error {
 }
 
 func (u *fakeUnits) askPolkit(ctx context.Context, unit string) error {
-	return u.h.w.waitUntil(ctx, func() bool { return unit != pgUnit || !u.polkitHangs })
+	u.h.w.mu.Lock()
+	if unit == pgUnit && u.polkitHangs == "after" && u.run(unit) {
+		u.set(unit, false)
+	}
+	u.h.w.mu.Unlock()
+	return u.h.w.waitUntil(ctx, func() bool { return unit != pgUnit || u.polkitHangs == "" })
 }
 
 // run reports whether a unit runs. The caller holds the world's lock.
