@@ -1,12 +1,17 @@
 package cluster
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
 	"time"
 )
+
+// ErrUnanswered means that a request about a unit has timed out before systemd accepted or refused
+// it. The request may still take effect.
+var ErrUnanswered = errors.New("systemd or polkit has not answered")
 
 // UnitName returns the full name of a unit. It appends ".service" if the name has no suffix.
 func UnitName(name string) string {

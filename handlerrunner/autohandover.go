@@ -126,6 +126,7 @@ func (a *autoHandOver) observe() election.AppObservation {
 	if o.Active {
 		o.View, o.Checks, o.FolderFails = a.view.get(), a.Services().Checks, a.Files().Broken
 		o.UnitFails = a.units.problemOutsideMaintenance(slices.Concat(a.AlwaysUnits, a.LeaderUnits)) != ""
+		o.StartHeldUp = a.units.isStartHeldUp()
 	}
 	return o
 }

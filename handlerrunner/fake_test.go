@@ -132,7 +132,7 @@ func (h *host) failing(ctx context.Context, node string) (map[string]string, err
 	if o := r.w.hosts[node]; o.reachesConsul() && !o.pg.running {
 		fails[string(cluster.CheckAnswer)] = "connection refused"
 	}
-	if u := r.w.hosts[node].units; u.stuck[alwaysUnit] && !u.up[alwaysUnit] || u.stuck[leaderUnit] && !u.up[leaderUnit] {
+	if u := r.w.hosts[node].units; u.stuck[alwaysUnit] && !u.up[alwaysUnit] || (u.stuck[leaderUnit] || u.wasHeldUp.Load()) && !u.up[leaderUnit] {
 		fails[string(cluster.CheckServices)] = "a unit does not run"
 	}
 	if c, ok := r.w.hosts[node].services(r.w.hosts[node].handler).Checks.First(cluster.AppFailing); ok {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -24,7 +25,10 @@ type fakeUnits struct {
 	slow  map[string]time.Duration // how long a start takes, even if no caller waits
 	began map[string]bool          // such a start is under way
 
-	polkitHangs string // "before" or "after" systemd begins to stop PostgreSQL; empty if it works
+	// polkitHangs is "before" or "after" systemd begins to stop PostgreSQL, or empty if polkit works.
+	// A start of the leader unit hangs too.
+	polkitHangs string
+	wasHeldUp   atomic.Bool // such a start has timed out, so the services check fails
 
 	refuses       bool // polkit has stopped, as during a shutdown
 	unkillable    bool // PostgreSQL waits for its disk, so SIGKILL does not end it
@@ -53,6 +57,10 @@ func (u *fakeUnits) set(unit string, run bool) {
 func (u *fakeUnits) Start(ctx context.Context, unit string) error {
 	if err := u.h.elapse(ctx, 20*time.Millisecond+u.drags); err != nil {
 		return err
+	}
+	if err := u.h.w.waitUntil(ctx, func() bool { return unit != leaderUnit || u.polkitHangs == "" }); err != nil {
+		u.wasHeldUp.Store(true)
+		return errors.Join(cluster.ErrUnanswered, err)
 	}
 	u.h.w.mu.Lock()
 	defer u.h.w.mu.Unlock()

@@ -215,6 +215,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"kill-watcher": func(_ *world, h *host, _ []string) error { h.noWatcher = true; return nil },
 	"stop-polkit":  func(_ *world, h *host, _ []string) error { h.units.refuses = true; return nil },
 	"hang-polkit":  func(_ *world, h *host, args []string) error { h.units.polkitHangs = args[0]; return nil },
+	"wake-polkit":  func(_ *world, h *host, _ []string) error { h.units.polkitHangs = ""; return nil },
 	"mute":         func(_ *world, h *host, _ []string) error { h.mute = true; return nil },
 	"isolate-at":   func(_ *world, h *host, args []string) error { h.isolateAt = args[0]; return nil },
 	"idle":         func(_ *world, h *host, _ []string) error { h.idle = true; return nil },

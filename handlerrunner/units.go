@@ -33,12 +33,13 @@ type appUnits struct {
 	stopSent map[string]bool        // this process has requested a stop, and has not seen its end
 	refused  map[string]bool        // its last start has failed
 	resetAt  map[string]time.Time   // when its start limit was last reset
+	heldAt   map[string]time.Time   // when its start first got no answer; until it runs or fails
 }
 
 func newAppUnits(o *Options, view *viewCache) *appUnits {
 	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{},
 		stopped: map[string]bool{}, stopping: map[string]bool{}, stopSent: map[string]bool{},
-		refused: map[string]bool{}, resetAt: map[string]time.Time{}}
+		refused: map[string]bool{}, resetAt: map[string]time.Time{}, heldAt: map[string]time.Time{}}
 }
 
 // start starts all units at once. During a restore, it stops them instead. A slow unit continues to
@@ -167,6 +168,9 @@ func (u *appUnits) change(ctx context.Context, unit string, run bool, state Unit
 	u.running[unit], u.stopped[unit] = running, !run && err == nil
 	u.stopping[unit] = !run && errors.Is(err, context.DeadlineExceeded)
 	u.stopSent[unit] = stopSent && u.stopping[unit]
+	if !run || running != cluster.Unknown {
+		delete(u.heldAt, unit)
+	}
 	u.mu.Unlock()
 	if err != nil {
 		return fmt.Errorf("unit %s: %w", unit, err)
@@ -178,15 +182,31 @@ func (u *appUnits) change(ctx context.Context, unit string, run bool, state Unit
 func (u *appUnits) startUnit(ctx context.Context, unit string) (cluster.Tri, error) {
 	u.resetStartLimit(ctx, unit)
 	err := u.Units.Start(ctx, unit)
-	running := cluster.TriOf(err == nil)
+	running, unanswered := cluster.TriOf(err == nil), errors.Is(err, cluster.ErrUnanswered)
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		running, err = cluster.Unknown, nil
 	}
 	u.mu.Lock()
 	u.refused[unit] = err != nil
+	if unanswered && u.heldAt[unit].IsZero() {
+		u.heldAt[unit] = time.Now()
+	}
 	u.mu.Unlock()
 	u.Log.Info("unit", "unit", unit, "run", true, "error", err)
 	return running, err
+}
+
+// isStartHeldUp reports whether a start has waited for systemd or polkit, for less than
+// actionTimeout. Debian 12's polkit hangs for 15 s now and then.
+func (u *appUnits) isStartHeldUp() bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, since := range u.heldAt {
+		if time.Since(since) < actionTimeout {
+			return true
+		}
+	}
+	return false
 }
 
 // resetStartLimit lets a unit start again whose last start has failed. It may have used up its

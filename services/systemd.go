@@ -232,7 +232,9 @@ func callError(what, unit string, err error) error {
 	switch {
 	case errors.As(err, &d) && (d.Name == "org.freedesktop.systemd1.NoSuchUnit" || d.Name == "org.freedesktop.systemd1.LoadFailed"):
 		return fmt.Errorf("%s %s: %w: %w", what, unit, ErrUnknownUnit, d)
-	case errors.As(err, &d), errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+	case errors.Is(err, context.DeadlineExceeded):
+		return fmt.Errorf("%s %s: %w: %w", what, unit, cluster.ErrUnanswered, err)
+	case errors.As(err, &d), errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s %s: %w", what, unit, err)
 	}
 	return fmt.Errorf("%s %s: %w: %w", what, unit, ErrUnreachable, err)

@@ -35,6 +35,7 @@ func TestCallError(t *testing.T) {
 		"unknown unit": {unknown, ErrUnknownUnit, ErrUnreachable},
 		"denied":       {denied, denied, ErrUnreachable},
 		"cancelled":    {fmt.Errorf("call: %w", context.Canceled), context.Canceled, ErrUnreachable},
+		"unanswered":   {context.DeadlineExceeded, cluster.ErrUnanswered, ErrUnreachable},
 		"closed":       {godbus.ErrClosed, ErrUnreachable, ErrUnknownUnit},
 	} {
 		got := callError("start", "a.service", c.err)

@@ -57,6 +57,7 @@ type AppObservation struct {
 	Active      bool // it is the active node of the majority
 	Checks      cluster.AppChecks
 	UnitFails   bool // a unit that is not in maintenance
+	StartHeldUp bool // a unit's start waits for systemd or polkit, as a hand-over would
 	FolderFails bool
 }
 
@@ -78,7 +79,7 @@ func (w FaultWatch) Next(o AppObservation, period time.Duration) (next FaultWatc
 	switch fails := checkFails || o.UnitFails; {
 	case !fails && checks.Steady() && maintenance == nil:
 		w.Worked += period
-	case !fails || paused:
+	case !fails || paused || o.StartHeldUp:
 	case w.Worked >= provenAfter:
 		due = append(due, LocalAppFault)
 	default:

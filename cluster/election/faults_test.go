@@ -26,6 +26,7 @@ func TestFaultWatch(t *testing.T) {
 		{"a check fails", AppObservation{Active: true, Checks: failing}, FaultWatch{}, FaultWatch{}, []Fault{AppFault}},
 		{"a unit fails after a long time", AppObservation{Active: true, UnitFails: true},
 			FaultWatch{provenAfter, 0}, FaultWatch{provenAfter, 0}, []Fault{LocalAppFault}},
+		{"a start is held up", AppObservation{Active: true, UnitFails: true, StartHeldUp: true}, FaultWatch{}, FaultWatch{}, nil},
 		{"a folder begins to fail", AppObservation{Active: true, FolderFails: true}, FaultWatch{}, FaultWatch{s, s}, nil},
 		{"a unit and a folder fail", AppObservation{Active: true, UnitFails: true, FolderFails: true},
 			FaultWatch{0, 4 * s}, FaultWatch{}, []Fault{AppFault, FolderFault}},
