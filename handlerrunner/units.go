@@ -108,11 +108,15 @@ func (u *appUnits) stopOne(ctx context.Context, unit string) error {
 	return nil
 }
 
-// stopOrKill stops a unit, and kills it if that takes too long.
+// stopOrKill stops a unit, and kills it if that takes too long. It asks twice, because polkit denies
+// a request on which it has hung.
 func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
 	stop, cancel := context.WithTimeout(ctx, actionTimeout)
 	defer cancel()
 	err := u.ensure(stop, unit, false)
+	if err != nil && stop.Err() == nil {
+		err = u.ensure(stop, unit, false)
+	}
 	if err == nil {
 		return nil
 	}

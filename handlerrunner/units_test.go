@@ -243,6 +243,33 @@ func TestADeniedResetPreventsNoStart(t *testing.T) {
 	}
 }
 
+// denyingUnits has a running unit, and denies its first stop. So does a polkit that has hung.
+type denyingUnits struct {
+	Units
+	stops, kills int
+}
+
+func (*denyingUnits) Observe(context.Context, string) (UnitState, error) {
+	return UnitState{Running: cluster.Yes}, nil
+}
+
+func (u *denyingUnits) Kill(context.Context, string) error { u.kills++; return nil }
+
+func (u *denyingUnits) Stop(context.Context, string) error {
+	if u.stops++; u.stops == 1 {
+		return errors.New("permission denied")
+	}
+	return nil
+}
+
+func TestADeniedStopKillsNoUnit(t *testing.T) {
+	systemd := &denyingUnits{}
+	u := newAppUnits(&Options{Units: systemd, Log: slog.New(slog.DiscardHandler)}, nil)
+	if err := u.stopOrKill(t.Context(), "worker"); err != nil || systemd.kills != 0 {
+		t.Errorf("%d kills and %v, want a second stop", systemd.kills, err)
+	}
+}
+
 // hangingUnits is a systemd that does not answer.
 type hangingUnits struct{ Units }
 
