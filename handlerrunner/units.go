@@ -108,8 +108,8 @@ func (u *appUnits) stopOne(ctx context.Context, unit string) error {
 	return nil
 }
 
-// stopOrKill stops a unit, and kills it if that takes too long. It asks twice, because polkit denies
-// a request on which it has hung.
+// stopOrKill stops a unit, and kills it if that takes too long. It asks twice, because polkit
+// denies a request on which it has hung.
 func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
 	stop, cancel := context.WithTimeout(ctx, actionTimeout)
 	defer cancel()
