@@ -49,7 +49,7 @@ func TestBackupHasPathsThatWereAddedLater(t *testing.T) {
 	n.task.view.Info = &n.host.Record.Info
 	n.peers = api.NewClient(nil) // no handler-runner answers
 
-	_, err := n.backUpFiles(ctx, n.repo, Contents{}, n.task)
+	result, err := n.backUpFiles(ctx, n.repo, Contents{}, n.task)
 	must(t, err)
 	all := n.repo.mustList(t).Files
 	saved, err := n.repo.Files.Files(ctx, all[len(all)-1].ID)
@@ -58,6 +58,10 @@ func TestBackupHasPathsThatWereAddedLater(t *testing.T) {
 		if !slices.ContainsFunc(saved, func(f cluster.FileVersion) bool { return f.Path == p }) {
 			t.Errorf("the backup lacks %s", p)
 		}
+	}
+	regular, err := n.repo.Files.CountFiles(ctx, all[len(all)-1].ID)
+	if must(t, err); result != cluster.Plural(regular, "file") {
+		t.Errorf("the result is %q, but a drill would count %d files", result, regular)
 	}
 }
 

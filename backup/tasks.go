@@ -223,8 +223,12 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 		return "", err
 	}
 	var paths []string
+	var regular int // a drill counts only these too
 	for _, f := range files {
 		b.Users[f.Owner.UID], b.Groups[f.Owner.GID] = f.Owner.User, f.Owner.Group
+		if f.Mode.IsRegular() {
+			regular++
+		}
 		if roots.Has(f.Path) {
 			paths = append(paths, strings.TrimPrefix(string(f.Path), "/"))
 		}
@@ -235,7 +239,7 @@ func (r *runner) backUpFiles(ctx context.Context, repo *Repository, contents Con
 	if _, err := Request(ctx, r.reg, backups.WAL); err != nil { // so that the database reaches that time too
 		return "", err
 	}
-	result := cluster.Plural(len(files), "file")
+	result := cluster.Plural(regular, "file")
 	if err := contents.CheckReadable(); err != nil { // restic cannot tell which data that backup needs
 		return result, fmt.Errorf("%w, but none expires, because %w", errSaved, err)
 	}
