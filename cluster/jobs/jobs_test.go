@@ -131,6 +131,17 @@ func TestMustWait(t *testing.T) {
 	}
 }
 
+// The hand-over would interrupt the attempt. In a pause, the mark can outlast an aborted hand-over.
+func TestMustWaitDuringAHandOver(t *testing.T) {
+	now := time.Unix(1000, 0)
+	for _, held := range []bool{true, false} {
+		v := cluster.View{Leader: cluster.Leader{Held: held, HandingOver: true}}
+		if got := MustWait(v, now, now.Add(time.Second), now.Add(-time.Hour)); got != held {
+			t.Errorf("the lock is held: %t; got %t", held, got)
+		}
+	}
+}
+
 // A minority's database lacks the attempts that the majority has begun. They may still run.
 func TestMustWaitAfterAMinorityHasWon(t *testing.T) {
 	now, v := time.Unix(1000, 0), cluster.View{Elected: cluster.Assignment{Minority: &cluster.KeptMinority{}}}
