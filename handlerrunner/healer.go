@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -133,8 +134,24 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	if a.NotReady != "" { // it will ask again, and lose once this node has the later write
 		return fmt.Errorf("%s cannot be active yet: %s", a.Node, a.NotReady)
 	}
+	h.endHopelessPromotion(a.Node)
 	why = "the database that " + a.Node + " has served is kept: " + why
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
+}
+
+// endHopelessPromotion fails a promotion that waits for the winner of a claim as its only standby.
+// That node never streams from here, and only an election can choose it. So waiting for
+// promoteTimeout would just prolong the outage.
+func (h *healer) endHopelessPromotion(winner string) {
+	view := h.view.get()
+	if view.SyncMode() != cluster.Strict || view.Leader.Ready || view.Paused() || !slices.Equal(h.otherManagers(view), []string{winner}) {
+		return
+	}
+	h.state.set(func(n *nodeState) {
+		if n.State == cluster.Promoting && n.Promotion == cluster.Unknown {
+			n.Promotion = cluster.No
+		}
+	})
 }
 
 // isOnline reports whether a node's daemon answers.
