@@ -130,6 +130,13 @@ func (e *elector) electedServedMinority(view cluster.View) bool {
 	return err == nil && r.Partition.ServedBy() == name
 }
 
+// hasYielded reports whether this node has ended the current epoch's promotion for the winner of a
+// claim. An election without the winner's answer would choose this node again.
+func (e *elector) hasYielded(view cluster.View) bool {
+	epoch := e.state.get().YieldedIn
+	return epoch != 0 && epoch == view.Elected.Epoch
+}
+
 // checkVacant fails if the elected node still serves. With an empty sync set it does so without the
 // lock, in failsafe mode. A silent node passes, because the operator has said that it is lost.
 func (e *elector) checkVacant(ctx context.Context) error {
@@ -265,7 +272,7 @@ func (e *elector) collect(b election.Ballot) (answers []election.Answer, silent 
 	waitForAll := waiting.Suspects(time.Now(), b.View, e.describe())
 	grace := time.NewTimer(answerGrace)
 	defer grace.Stop()
-	waitForAll = waitForAll || e.electedServedMinority(b.View)
+	waitForAll = waitForAll || e.hasYielded(b.View) || e.electedServedMinority(b.View)
 	for graceIsOver := false; len(missing) > 0; {
 		select {
 		case r := <-replies:

@@ -139,9 +139,9 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
 }
 
-// endHopelessPromotion fails a promotion that waits for the winner of a claim as its only standby.
-// That node never streams from here, and only an election can choose it. So waiting for
-// promoteTimeout would just prolong the outage.
+// endHopelessPromotion fails this node's promotion if its only possible standby has won a claim.
+// The winner keeps its own database, so it never streams from this node. A hand-over needs an
+// active node, so the next election must choose the winner; see elector.hasYielded.
 func (h *healer) endHopelessPromotion(winner string) {
 	view := h.view.get()
 	if view.SyncMode() != cluster.Strict || view.Leader.Ready || view.Paused() || !slices.Equal(h.otherManagers(view), []string{winner}) {
@@ -149,7 +149,7 @@ func (h *healer) endHopelessPromotion(winner string) {
 	}
 	h.state.set(func(n *nodeState) {
 		if n.State == cluster.Promoting && n.Promotion == cluster.Unknown {
-			n.Promotion = cluster.No
+			n.Promotion, n.YieldedIn = cluster.No, n.LockEpoch
 		}
 	})
 }

@@ -141,6 +141,7 @@ type nodeState struct {
 	Promotion cluster.Tri // the result of the promotion in this State; unknown while it runs
 
 	TimedOutIn cluster.Epoch // of the last promotion that made no progress
+	YieldedIn  cluster.Epoch // of the last promotion that has ended for the winner of a claim
 }
 
 // servesMinority reports whether the node is open to the clients of a minority partition.
