@@ -289,8 +289,8 @@ func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, on
 // may hang. A server that is shutting down already ignores the signal. signal sends it at once,
 // unless it has been sent, and waits for the result of StopServer.
 //
-// signalSoon calls stopped when a server that ran has ended with its unit. It may end before the
-// signal, because a stop asks polkit again after the shutdown has begun.
+// signalSoon calls stopped once a server that was running has ended, and its unit too. The server
+// may end before the signal, while the second of the two requests of a stop waits for polkit.
 func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration, stopped func()) (signal func() (int, error), cancel context.CancelFunc) {
 	ctx, cancel = context.WithCancel(ctx)
 	now, done := make(chan struct{}), make(chan struct{})

@@ -33,7 +33,7 @@ type appUnits struct {
 	stopSent map[string]bool        // this process has requested a stop, and has not seen its end
 	refused  map[string]bool        // its last start has failed
 	resetAt  map[string]time.Time   // when its start limit was last reset
-	heldAt   map[string]time.Time   // when its start first got no answer; until it runs or fails
+	heldAt   map[string]time.Time   // since when its starts have got no answer
 }
 
 func newAppUnits(o *Options, view *viewCache) *appUnits {
@@ -108,8 +108,8 @@ func (u *appUnits) stopOne(ctx context.Context, unit string) error {
 	return nil
 }
 
-// stopOrKill stops a unit, and kills it if that takes too long. It asks twice, because polkit
-// denies a request on which it has hung.
+// stopOrKill stops a unit, and kills it if that takes too long. It repeats a failed stop once,
+// because polkit denies the pending request when it wakes from a hang.
 func (u *appUnits) stopOrKill(ctx context.Context, unit string) error {
 	stop, cancel := context.WithTimeout(ctx, actionTimeout)
 	defer cancel()
@@ -200,8 +200,9 @@ func (u *appUnits) startUnit(ctx context.Context, unit string) (cluster.Tri, err
 	return running, err
 }
 
-// isStartHeldUp reports whether a start has waited for systemd or polkit, for less than
-// actionTimeout. Debian 12's polkit hangs for 15 s now and then.
+// isStartHeldUp reports whether systemd or polkit has left the start of a unit unanswered. That
+// counts until the unit runs or fails, and for at most actionTimeout. Debian 12's polkit hangs for
+// 15 s now and then.
 func (u *appUnits) isStartHeldUp() bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -59,7 +59,7 @@ func compareLinks(self string, answering []cluster.Node, reached []string) (miss
 //
 // A witness comes first, and a standby yields to it too. When the only standby dies, writes wait
 // until the sync set has shrunk, and that needs Consul. Nothing waits for a witness. But a standby
-// keeps the role while the active node is silent: a new leader restarts the TTL of the lock.
+// keeps the role while the active node is silent: a new leader restarts the session's TTL.
 //
 // A node that does not reach the Raft leader can neither be active nor follow. So a manager takes
 // the leadership from a voter with a broken link. A witness's token cannot transfer it, so a leader

@@ -57,7 +57,7 @@ type AppObservation struct {
 	Active      bool // it is the active node of the majority
 	Checks      cluster.AppChecks
 	UnitFails   bool // a unit that is not in maintenance
-	StartHeldUp bool // a unit's start waits for systemd or polkit, as a hand-over would
+	StartHeldUp bool // a unit's start waits for systemd or polkit; so would a hand-over
 	FolderFails bool
 }
 

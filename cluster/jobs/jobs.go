@@ -141,7 +141,8 @@ func MustWait(v cluster.View, now, leaseEnd, formerLeaseEnd time.Time) bool {
 	// The former active node may have begun attempts that this database lacks.
 	mayLackCommits := v.SyncMode() == cluster.Async || v.Elected.Minority != nil
 	unknownAttempts := mayLackCommits && now.Before(formerLeaseEnd.Add(Grace(cluster.Runner)))
-	handingOver := v.Leader.Held && v.Leader.HandingOver // that would interrupt the attempt
+	// A hand-over would interrupt the attempt. In a pause, its mark can outlast the lock.
+	handingOver := v.Leader.Held && v.Leader.HandingOver
 	return !now.Before(leaseEnd) || unknownAttempts || handingOver || IsInMaintenance(v)
 }
 

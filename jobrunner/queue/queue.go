@@ -141,8 +141,8 @@ func (q *Queue) declare(ctx context.Context, declared config.Jobs) error {
 	return q.pool.SendBatch(ctx, &batch).Close()
 }
 
-// Start begins to deliver jobs, first those that have an open attempt. Any other job could take the
-// place of such an attempt, which would then run beside it until its lease ends.
+// Start begins to deliver jobs, first those that have an open attempt. If another job got their
+// worker, nobody would renew the attempt's lease, and both jobs would run until that lease ends.
 func (q *Queue) Start(ctx context.Context) error {
 	if err := q.Requeue(ctx, 0); err != nil {
 		return err
