@@ -315,10 +315,11 @@ func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration, s
 	}, cancel
 }
 
-// waitForUnitEnd waits until PostgreSQL's unit has ended. That question needs no polkit.
+// waitForUnitEnd waits until PostgreSQL's unit has ended, and systemd will not restart it. That
+// question needs no polkit.
 func (d *localDatabase) waitForUnitEnd(ctx context.Context) error {
 	for wait.Sleep(ctx, signalAfter) == nil {
-		if unit, err := d.Units.Observe(ctx, d.PostgresUnit); err == nil && unit.Running == cluster.No && !unit.Busy {
+		if unit, err := d.Units.Observe(ctx, d.PostgresUnit); err == nil && unit.Dead && !unit.Busy {
 			return nil
 		}
 	}

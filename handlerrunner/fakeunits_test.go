@@ -193,7 +193,7 @@ func (u *fakeUnits) Observe(ctx context.Context, unit string) (UnitState, error)
 	if u.h.dead {
 		return UnitState{}, errors.New("systemd does not answer")
 	}
-	return UnitState{Running: cluster.TriOf(u.run(unit)), Busy: u.began[unit]}, nil
+	return UnitState{Running: cluster.TriOf(u.run(unit)), Busy: u.began[unit], Dead: unit == pgUnit && !u.run(unit)}, nil
 }
 
 func (*fakeUnits) ResetFailed(context.Context, string) error { return nil }
