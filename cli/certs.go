@@ -261,7 +261,8 @@ func (m *member) replaceGossipKey(ctx context.Context, c *urfave.Context) error 
 		return err
 	}
 	fmt.Fprintf(out(c), "%s, on %s.\n", message, cluster.Plural(len(view.Nodes), "member"))
-	fmt.Fprintln(out(c), "Forged gossip outlasts the old key. If that key was stolen, restart understudy-consul on each manager and witness in turn.")
+	fmt.Fprintln(out(c), "Forged gossip outlasts the old key.")
+	fmt.Fprintln(out(c), "If that key was stolen, restart understudy-consul on each manager and witness in turn.")
 	return nil
 }
 

@@ -374,7 +374,7 @@ func (h *handOver) electSuccessor(ctx context.Context, r request, began time.Tim
 		return err
 	}
 	if view.Elected.Epoch > h.state.get().LockEpoch && view.Elected.Node != h.Node {
-		return nil
+		return nil // the caller checks whether the target has won
 	}
 	if l := view.Leader; view.Elected.Epoch != h.state.get().LockEpoch || l.Held && l.Node != h.Node {
 		return fmt.Errorf("%s was elected meanwhile", view.Elected.Node)
