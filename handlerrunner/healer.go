@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -134,19 +133,16 @@ func (h *healer) receiveClaim(ctx context.Context, a election.Answer) error {
 	if a.NotReady != "" { // it will ask again, and lose once this node has the later write
 		return fmt.Errorf("%s cannot be active yet: %s", a.Node, a.NotReady)
 	}
-	h.endHopelessPromotion(a.Node)
+	if election.PromotionYields(h.view.get(), h.Node, a.Node) {
+		h.yieldPromotion()
+	}
 	why = "the database that " + a.Node + " has served is kept: " + why
 	return h.handOver.submit(ctx, request{target: a.Node, why: why, claim: &c})
 }
 
-// endHopelessPromotion fails this node's promotion if its only possible standby has won a claim.
-// The winner keeps its own database, so it never streams from this node. A hand-over needs an
-// active node, so the next election must choose the winner; see elector.hasYielded.
-func (h *healer) endHopelessPromotion(winner string) {
-	view := h.view.get()
-	if view.SyncMode() != cluster.Strict || view.Leader.Ready || view.Paused() || !slices.Equal(h.otherManagers(view), []string{winner}) {
-		return
-	}
+// yieldPromotion fails this node's promotion, if it is still under way. A hand-over needs an active
+// node, so the next election must choose the claim's winner instead; see elector.hasYielded.
+func (h *healer) yieldPromotion() {
 	h.state.set(func(n *nodeState) {
 		if n.State == cluster.Promoting && n.Promotion == cluster.Unknown {
 			n.Promotion, n.YieldedIn = cluster.No, n.LockEpoch

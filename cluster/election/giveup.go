@@ -24,6 +24,15 @@ func electForced(b Ballot) Outcome {
 	return Outcome{Reason: "an operator chose " + b.Target, Rejected: []Rejected{{b.Target, reason}}}
 }
 
+// PromotionYields reports whether the node self ends its promotion for the winner of a claim. In
+// strict, a promotion waits for a standby. The winner keeps its own database and never becomes one,
+// so without a third manager that wait has no end.
+func PromotionYields(v cluster.View, self, winner string) bool {
+	others := slices.DeleteFunc(v.Managers(), func(name string) bool { return name == self })
+	waitsForStandby := v.SyncMode() == cluster.Strict && !v.Leader.Ready
+	return waitsForStandby && !v.Paused() && slices.Equal(others, []string{winner})
+}
+
 // electAfterClaim keeps no other minority's database than the target's. The node that hands over
 // reports no last write, but it has compared its writes only with those of the target.
 func electAfterClaim(b Ballot) Outcome {
