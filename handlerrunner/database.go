@@ -22,8 +22,6 @@ const (
 	recoveryRestarts = 3
 	// caughtUpLag is how many bytes a standby may be behind to join the sync set or to take over.
 	caughtUpLag = 16 << 20
-	// signalAfter is how long a fence relies on the unit manager alone.
-	signalAfter = 100 * time.Millisecond
 )
 
 // localDatabase starts, stops and observes PostgreSQL on this node, and remembers what it saw.
@@ -252,80 +250,6 @@ func (d *localDatabase) waitForStandby(ctx context.Context, onPoll func()) error
 	}
 }
 
-// fence stops PostgreSQL with a fast shutdown, which ends every session and sends all WAL to the
-// connected standbys. After timeout it kills the server. It returns nil only when the server is
-// gone, with one exception: without postgres-helper, it misses a server outside the unit that no
-// observation has found.
-func (d *localDatabase) fence(ctx context.Context, timeout time.Duration) error {
-	return d.fenceWith(ctx, timeout, func() {})
-}
-
-// fenceWith is like fence. If it kills the server, it calls onKill before it waits for the exit.
-func (d *localDatabase) fenceWith(ctx context.Context, timeout time.Duration, onKill func()) error {
-	if !d.Kind.HasDatabase() {
-		return nil
-	}
-	byUnit, stopWaiting := context.WithCancel(ctx)
-	defer stopWaiting()
-	signal, cancelSignal := d.signalSoon(ctx, timeout, stopWaiting)
-	defer cancelSignal()
-	began := time.Now()
-	err := d.stopUnit(byUnit, timeout, onKill)
-	if hasEnded := byUnit.Err() != nil && ctx.Err() == nil; err != nil && !hasEnded {
-		// While the host shuts down, polkit is gone, and systemd refuses. A signal still works.
-		if pid, bySignal := signal(); pid == 0 || bySignal != nil {
-			return fmt.Errorf("fence: %w", errors.Join(err, bySignal))
-		}
-	}
-	if err := d.stopOutsideUnit(ctx, timeout); err != nil {
-		return fmt.Errorf("fence: PostgreSQL runs outside its unit: %w", err)
-	}
-	d.mayBePrimary.Store(false)
-	d.Log.Info("fenced", "took", time.Since(began))
-	return nil
-}
-
-// signalSoon stops the server through postgres-helper after signalAfter, because systemd or polkit
-// may hang. A server that is shutting down already ignores the signal. signal sends it at once,
-// unless it has been sent, and waits for the result of StopServer.
-//
-// signalSoon calls stopped once a server that was running has ended, and its unit too. The server
-// may end before the signal, while the second of the two requests of a stop waits for polkit.
-func (d *localDatabase) signalSoon(ctx context.Context, timeout time.Duration, stopped func()) (signal func() (int, error), cancel context.CancelFunc) {
-	ctx, cancel = context.WithCancel(ctx)
-	now, done := make(chan struct{}), make(chan struct{})
-	wasRunning := d.cached().Running == cluster.Yes
-	var pid int
-	var err error
-	go func() {
-		if err = wait.SleepOrWake(ctx, signalAfter, now); err == nil {
-			try, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
-			defer cancel()
-			pid, err = d.Postgres.StopServer(try, timeout)
-		}
-		close(done)
-		if (pid != 0 || wasRunning) && err == nil && d.waitForUnitEnd(ctx) == nil {
-			stopped()
-		}
-	}()
-	return func() (int, error) {
-		close(now)
-		<-done
-		return pid, err
-	}, cancel
-}
-
-// waitForUnitEnd waits until PostgreSQL's unit has ended, and systemd will not restart it. That
-// question needs no polkit.
-func (d *localDatabase) waitForUnitEnd(ctx context.Context) error {
-	for wait.Sleep(ctx, signalAfter) == nil {
-		if unit, err := d.Units.Observe(ctx, d.PostgresUnit); err == nil && unit.Dead && !unit.Busy {
-			return nil
-		}
-	}
-	return ctx.Err()
-}
-
 // promote ends recovery. If it fails, the server counts as a primary until it has stopped.
 func (d *localDatabase) promote(ctx context.Context) (wal.Position, error) {
 	d.mayBePrimary.Store(true)
@@ -349,45 +273,6 @@ func (d *localDatabase) countsAsPrimary(db cluster.Database) cluster.Tri {
 		return cluster.Yes
 	}
 	return db.Primary
-}
-
-// stopUnit stops PostgreSQL's unit, and kills it after timeout.
-func (d *localDatabase) stopUnit(ctx context.Context, timeout time.Duration, onKill func()) error {
-	fast, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	err := d.Units.Stop(fast, d.PostgresUnit)
-	if err == nil || ctx.Err() != nil {
-		return err
-	}
-	d.Log.Warn("PostgreSQL's unit has not stopped; killing it", "timeout", timeout, "error", err)
-	kill, cancel := context.WithTimeout(ctx, observeTimeout)
-	defer cancel()
-	if err := d.Units.Kill(kill, d.PostgresUnit); err != nil {
-		return err
-	}
-	onKill()
-	return d.Units.Stop(ctx, d.PostgresUnit)
-}
-
-// stopOutsideUnit stops a server that still runs after its unit has stopped. Unless such a server
-// is known, a helper that fails does not fail the fence, and one that was silent is not asked.
-func (d *localDatabase) stopOutsideUnit(ctx context.Context, timeout time.Duration) error {
-	known := d.outsidePID.Load() != 0
-	if !known && !helperAnswered(d.cached()) {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout+observeTimeout)
-	defer cancel()
-	pid, err := d.Postgres.StopServer(ctx, timeout)
-	switch {
-	case err != nil && (known || pid != 0):
-		return err
-	case err != nil:
-		d.Log.Warn("cannot check whether PostgreSQL runs outside its unit", "error", err)
-	case pid != 0:
-		d.Log.Warn("stopped PostgreSQL, which ran outside its unit", "pid", pid, "unit", d.PostgresUnit)
-	}
-	return nil
 }
 
 // detach stops receiving WAL and returns the final position.
