@@ -25,21 +25,41 @@ type appUnits struct {
 	*Options
 	view *viewCache
 
-	mu       sync.Mutex
-	running  map[string]cluster.Tri // as last observed
-	failedAt map[string]time.Time   // when a unit that should run was last found stopped
-	stopped  map[string]bool        // this process has stopped it, and has not wanted it to run since
-	stopping map[string]bool        // its last stop has timed out, and continues
-	stopSent map[string]bool        // this process has requested a stop, and has not seen its end
-	refused  map[string]bool        // its last start has failed
-	resetAt  map[string]time.Time   // when its start limit was last reset
-	heldAt   map[string]time.Time   // since when its starts have got no answer
+	mu      sync.Mutex
+	records map[string]unitRecord
+}
+
+// unitRecord is what the driver remembers about one unit.
+type unitRecord struct {
+	running  cluster.Tri // as last observed
+	failedAt time.Time   // when it should run, and was last found stopped
+	stopped  bool        // this process has stopped it, and has not wanted it to run since
+	stopping bool        // its last stop has timed out, and continues
+	stopSent bool        // this process has requested a stop, and has not seen its end
+	refused  bool        // its last start has failed
+	resetAt  time.Time   // when its start limit was last reset
+	heldAt   time.Time   // since when its starts have got no answer
 }
 
 func newAppUnits(o *Options, view *viewCache) *appUnits {
-	return &appUnits{Options: o, view: view, running: map[string]cluster.Tri{}, failedAt: map[string]time.Time{},
-		stopped: map[string]bool{}, stopping: map[string]bool{}, stopSent: map[string]bool{},
-		refused: map[string]bool{}, resetAt: map[string]time.Time{}, heldAt: map[string]time.Time{}}
+	return &appUnits{Options: o, view: view, records: map[string]unitRecord{}}
+}
+
+func (u *appUnits) record(unit string) unitRecord {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.records[unit]
+}
+
+// update changes a unit's record, and returns the record from before.
+func (u *appUnits) update(unit string, change func(*unitRecord)) unitRecord {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	before := u.records[unit]
+	after := before
+	change(&after)
+	u.records[unit] = after
+	return before
 }
 
 // start starts all units at once. During a restore, it stops them instead. A slow unit continues to
@@ -68,10 +88,10 @@ func (u *appUnits) start(ctx context.Context, units []string) error {
 // observe notes whether a unit runs, and changes nothing.
 func (u *appUnits) observe(ctx context.Context, unit string) {
 	state, _ := u.state(ctx, unit) // unknown after an error
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.running[unit], u.stopped[unit] = state.Running, false // the operator may be starting it
-	u.stopSent[unit] = false
+	u.update(unit, func(r *unitRecord) {
+		r.running, r.heldAt = state.Running, time.Time{}
+		r.stopped, r.stopSent = false, false // the operator may be starting it
+	})
 }
 
 // state asks for a unit's state, for at most observeTimeout.
@@ -96,10 +116,7 @@ func (u *appUnits) stop(ctx context.Context, units []string) error {
 // stopOne waits for a unit once, and then only briefly. It may be waiting for the database, which
 // the driver starts next. The query for a unit that has stopped is brief too: systemd may hang.
 func (u *appUnits) stopOne(ctx context.Context, unit string) error {
-	u.mu.Lock()
-	hasWaited := u.stopping[unit] || u.stopped[unit]
-	u.mu.Unlock()
-	if !hasWaited {
+	if r := u.record(unit); !r.stopping && !r.stopped {
 		return u.ensure(ctx, unit, false)
 	}
 	if err := u.ensureBriefly(ctx, unit, false); !errors.Is(err, context.DeadlineExceeded) {
@@ -149,13 +166,12 @@ func (u *appUnits) ensureBriefly(ctx context.Context, unit string, run bool) err
 // unit stops. At the limit, it gives up the stop and leaves the processes running.
 func (u *appUnits) change(ctx context.Context, unit string, run bool, state UnitState, err error) error {
 	running := state.Running
-	u.mu.Lock()
-	was, mayBeStarting := u.running[unit], !run && !u.stopped[unit]
-	stopSent := u.stopSent[unit]
-	if run && running == cluster.No && was == cluster.Yes {
-		u.failedAt[unit] = time.Now()
-	}
-	u.mu.Unlock()
+	before := u.update(unit, func(r *unitRecord) {
+		if run && running == cluster.No && r.running == cluster.Yes {
+			r.failedAt = time.Now()
+		}
+	})
+	mayBeStarting, stopSent := !run && !before.stopped, before.stopSent
 	switch {
 	case err != nil, run && running == cluster.Yes:
 	case run && state.Busy:
@@ -168,14 +184,14 @@ func (u *appUnits) change(ctx context.Context, unit string, run bool, state Unit
 		stopSent = true
 		running, err = u.stopUnit(ctx, unit, running)
 	}
-	u.mu.Lock()
-	u.running[unit], u.stopped[unit] = running, !run && err == nil
-	u.stopping[unit] = !run && errors.Is(err, context.DeadlineExceeded)
-	u.stopSent[unit] = stopSent && u.stopping[unit]
-	if !run || running != cluster.Unknown {
-		delete(u.heldAt, unit)
-	}
-	u.mu.Unlock()
+	u.update(unit, func(r *unitRecord) {
+		r.running, r.stopped = running, !run && err == nil
+		r.stopping = !run && errors.Is(err, context.DeadlineExceeded)
+		r.stopSent = stopSent && r.stopping
+		if !run || running != cluster.Unknown {
+			r.heldAt = time.Time{}
+		}
+	})
 	if err != nil {
 		return fmt.Errorf("unit %s: %w", unit, err)
 	}
@@ -190,12 +206,12 @@ func (u *appUnits) startUnit(ctx context.Context, unit string) (cluster.Tri, err
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		running, err = cluster.Unknown, nil
 	}
-	u.mu.Lock()
-	u.refused[unit] = err != nil
-	if unanswered && u.heldAt[unit].IsZero() {
-		u.heldAt[unit] = time.Now()
-	}
-	u.mu.Unlock()
+	u.update(unit, func(r *unitRecord) {
+		r.refused = err != nil
+		if unanswered && r.heldAt.IsZero() {
+			r.heldAt = time.Now()
+		}
+	})
 	u.Log.Info("unit", "unit", unit, "run", true, "error", err)
 	return running, err
 }
@@ -206,8 +222,8 @@ func (u *appUnits) startUnit(ctx context.Context, unit string) (cluster.Tri, err
 func (u *appUnits) isStartHeldUp() bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	for _, since := range u.heldAt {
-		if time.Since(since) < actionTimeout {
+	for _, r := range u.records {
+		if time.Since(r.heldAt) < actionTimeout {
 			return true
 		}
 	}
@@ -217,15 +233,10 @@ func (u *appUnits) isStartHeldUp() bool {
 // resetStartLimit lets a unit start again whose last start has failed. It may have used up its
 // starts while it had no database. The unit's Result= does not always show that.
 func (u *appUnits) resetStartLimit(ctx context.Context, unit string) {
-	u.mu.Lock()
-	due := u.refused[unit] && time.Since(u.resetAt[unit]) >= resetEvery
-	if due {
-		u.resetAt[unit] = time.Now()
-	}
-	u.mu.Unlock()
-	if !due {
+	if r := u.record(unit); !r.refused || time.Since(r.resetAt) < resetEvery {
 		return
 	}
+	u.update(unit, func(r *unitRecord) { r.resetAt = time.Now() })
 	if err := u.Units.ResetFailed(ctx, unit); err != nil {
 		u.Log.Warn("start limit not reset", "unit", unit, "error", err)
 	}
@@ -246,28 +257,22 @@ func (u *appUnits) stopUnit(ctx context.Context, unit string, before cluster.Tri
 }
 
 // wasRunning reports whether a unit ran when the driver last observed it.
-func (u *appUnits) wasRunning(unit string) cluster.Tri {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.running[unit]
-}
+func (u *appUnits) wasRunning(unit string) cluster.Tri { return u.record(unit).running }
 
 // problem describes the first of the units that does not run steadily, or returns "". It uses the
 // driver's last observation, so it never waits for systemd. A unit that restarts again and again
 // runs at times, so a recent failure counts too.
 func (u *appUnits) problem(units []string) string {
 	for _, unit := range units {
-		switch u.wasRunning(unit) {
+		r := u.record(unit)
+		switch r.running {
 		case cluster.No:
 			return fmt.Sprintf("its unit %s does not run", unit)
 		case cluster.Unknown:
 			return fmt.Sprintf("its unit %s is starting or stopping, or systemd does not answer", unit)
 		case cluster.Yes:
 		}
-		u.mu.Lock()
-		failedAt := u.failedAt[unit]
-		u.mu.Unlock()
-		if time.Since(failedAt) < steadyAfter {
+		if time.Since(r.failedAt) < steadyAfter {
 			return fmt.Sprintf("its unit %s failed less than %s ago", unit, steadyAfter)
 		}
 	}

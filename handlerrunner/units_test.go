@@ -148,6 +148,29 @@ func TestUnitsStartAndStopWhileSystemdIsSlow(t *testing.T) {
 	}
 }
 
+// unansweredUnits has a stopped unit whose starts get no answer.
+type unansweredUnits struct{ activatingUnits }
+
+func (*unansweredUnits) Start(ctx context.Context, _ string) error {
+	<-ctx.Done()
+	return errors.Join(cluster.ErrUnanswered, ctx.Err())
+}
+
+func TestAStartIsHeldUpAgainAfterMaintenance(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		view := &viewCache{}
+		u := newAppUnits(&Options{Units: &unansweredUnits{}, Log: slog.New(slog.DiscardHandler)}, view)
+		for round, maintenance := range []*cluster.Maintenance{nil, {}, nil} {
+			view.latest.View.Info = &cluster.Info{Maintenance: maintenance}
+			err := u.start(t.Context(), []string{"worker"})
+			if got := u.isStartHeldUp(); err != nil || got != (maintenance == nil) {
+				t.Errorf("round %d: the start is held up: %v (%v)", round, got, err)
+			}
+			time.Sleep(actionTimeout)
+		}
+	})
+}
+
 // A hand-over continues when stopOrKill returns. The unit may be stopping already.
 func TestHandOverWaitsForAStoppingUnit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
