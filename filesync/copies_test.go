@@ -25,6 +25,14 @@ func (s *testNode) mountCopy() {
 	must(s.t, errors.Join(os.Rename(s.path("."), s.path("../unmounted")), os.Rename(s.path("../copy"), s.path("."))))
 }
 
+// moveToCopy stops the node, and puts a new copy in the place of its folder.
+func (s *testNode) moveToCopy() {
+	s.t.Helper()
+	s.stop()
+	s.copyFolder()
+	s.mountCopy()
+}
+
 // rollBack restores the copy as a snapshot of the disk does: the folder and its marker keep their
 // inodes.
 func (s *testNode) rollBack(newer ...string) {
@@ -172,7 +180,7 @@ func TestAWaitNamesAnOldCopyThatNoManagerCanRepair(t *testing.T) {
 	a.copyFolder()
 	a.write("x", "new")
 	a.sendTo()
-	a.swapDisk("copy", b.run)
+	a.swapDiskAfter("copy", b.run)
 	a.write("created", "meanwhile") // it shows that the nodes have compared their indexes
 	has(t, "created", "meanwhile", b)
 	if err := a.wait(time.Millisecond, b); !errors.Is(err, errUnrepaired) {
@@ -204,9 +212,7 @@ func TestAFolderMovesToANewDisk(t *testing.T) {
 	a.write("x", "old")
 	a.write("not copied", "1")
 	a.sendTo(b)
-	a.stop()
-	a.copyFolder()
-	a.mountCopy()
+	a.moveToCopy()
 	must(t, os.Remove(a.path("not copied")))
 	a.write("x", "live")
 	a.run()
@@ -221,9 +227,7 @@ func TestAnInterruptedCopyTruncatesNothing(t *testing.T) {
 	_, a, b := pair(t)
 	a.write("x", "whole")
 	a.sendTo(b)
-	a.stop()
-	a.copyFolder()
-	a.mountCopy()
+	a.moveToCopy()
 	must(t, os.Truncate(a.path("x"), 1))
 	a.run()
 	a.sendTo(b)

@@ -12,9 +12,15 @@ import (
 	"time"
 )
 
-// swapDisk exchanges the folder with a directory beside it. It stops the node meanwhile, so that
-// no scan finds what lastWrites does.
-func (s *testNode) swapDisk(other string, lastWrites func()) {
+// swapDisk exchanges the folder with a directory beside it, and restarts the node.
+func (s *testNode) swapDisk(other string) {
+	s.t.Helper()
+	s.swapDiskAfter(other, func() {})
+}
+
+// swapDiskAfter calls lastWrites before the swap. The node is stopped by then, so no scan finds
+// those writes.
+func (s *testNode) swapDiskAfter(other string, lastWrites func()) {
 	s.t.Helper()
 	s.stop()
 	lastWrites()
@@ -52,7 +58,7 @@ func TestTheRightDiskComesBackWithItsLastChanges(t *testing.T) {
 				a.write("x", "new")
 				a.sendTo()
 			}
-			a.swapDisk("copy", func() {
+			a.swapDiskAfter("copy", func() {
 				if c.current {
 					a.copyFolder()
 				}
@@ -74,7 +80,7 @@ func TestTheRightDiskComesBackWithItsLastChanges(t *testing.T) {
 			must(t, os.Remove(active.path("removed")))
 			active.sendTo(standby)
 
-			a.swapDisk("copy", func() {})
+			a.swapDisk("copy")
 			a.sendTo(b)
 			want := map[string]string{"x": "new", "edited": "meanwhile", "created": "meanwhile"}
 			if c.conflict {
@@ -127,7 +133,7 @@ func TestTheDiskOfAStandbyComesBackWithoutItsChanges(t *testing.T) {
 			b.copyFolder()
 			a.write("x", "good")
 			a.sendTo(b)
-			b.swapDisk("copy", func() {
+			b.swapDiskAfter("copy", func() {
 				b.write("x", "written on a standby")
 				b.write("created", "on a standby")
 			})
@@ -137,7 +143,7 @@ func TestTheDiskOfAStandbyComesBackWithoutItsChanges(t *testing.T) {
 				st.handOver(a, 3)
 				eventually(t, "b closes its term", b.hasClosedItsTerm)
 			}
-			b.swapDisk("copy", func() {})
+			b.swapDisk("copy")
 			b.sendTo(a)
 			if a.read("created") != "-" {
 				t.Fatalf("a has %v", a.contents())
@@ -151,11 +157,11 @@ func TestADiskThatComesBackDeletesNothingAfterAnInterruption(t *testing.T) {
 	_, a, b := pair(t)
 	a.write("x", "data")
 	a.sendTo(b)
-	a.swapDisk("copy", a.copyFolder)
+	a.swapDiskAfter("copy", a.copyFolder)
 	a.sendTo(b)
 	must(t, os.Remove(a.path("../copy/x")))
 	top := a.engine.folders[0].topFile() // a session reads it right after its first scan
-	a.swapDisk("copy", func() { must(t, os.WriteFile(top, []byte("{"), 0o600)) })
+	a.swapDiskAfter("copy", func() { must(t, os.WriteFile(top, []byte("{"), 0o600)) })
 	a.fails("is damaged")
 	a.stop()
 	must(t, os.Remove(top))
@@ -192,10 +198,10 @@ func TestADiskWithoutAMarkerDoesNotEndTheTerm(t *testing.T) {
 	a.write("x", "old")
 	a.sendTo(b)
 	must(t, os.Mkdir(a.path("../empty"), 0o755))
-	a.swapDisk("empty", func() { a.write("x", "new") })
+	a.swapDiskAfter("empty", func() { a.write("x", "new") })
 	a.fails("is missing")
 	st.handOver(b, 2)
-	a.swapDisk("empty", func() {})
+	a.swapDisk("empty")
 	a.sendTo(b)
 	if all := fmt.Sprint(b.contents()); len(b.engine.Conflicts()) != 1 || !strings.Contains(all, ":new") {
 		t.Errorf("b has %s", all)
@@ -210,7 +216,7 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	a.sendTo(b)
 	must(t, os.RemoveAll(a.path("dir")))
 	a.sendTo(b)
-	a.swapDisk("wrong", func() {})
+	a.swapDisk("wrong")
 	a.fails("is missing")
 	for _, name := range []string{"dir/upload", "spool", "temporary", "lock.ignored"} {
 		a.write(name, "stray")
@@ -229,9 +235,9 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 		must(t, os.Rename(a.path(name), b.path(name)))
 	}
 
-	a.swapDisk("empty", func() {}) // the wrong disk is unmounted
+	a.swapDisk("empty") // the wrong disk is unmounted
 	a.fails("is missing")
-	a.swapDisk("wrong", func() {})
+	a.swapDisk("wrong")
 	inSync(t, 2, a, b)
 	eventually(t, "a forgets the files that have arrived", func() bool { return !warns("lacks 3") && !warns("lacks 2") })
 	if !warns("dir/upload") {
@@ -250,7 +256,7 @@ func TestTheApplicationDoesNotEndTheWarningOfTheWrongDisk(t *testing.T) {
 	a.write("log", "before")
 	a.write("rotated", "before")
 	a.sendTo(b)
-	a.swapDisk("wrong", func() {
+	a.swapDiskAfter("wrong", func() {
 		for _, name := range []string{"../wrong/copied", "../wrong/log", "../wrong/rotated"} {
 			a.write(name, "stray")
 			must(t, os.Chtimes(a.path(name), time.Time{}, time.Now().Add(-time.Hour)))
@@ -258,7 +264,7 @@ func TestTheApplicationDoesNotEndTheWarningOfTheWrongDisk(t *testing.T) {
 	})
 	eventually(t, "a notes the files", func() bool { return strings.Contains(warnings(), "lacks 3 files") })
 	st.handOver(b, 2)
-	a.swapDisk("wrong", func() {})
+	a.swapDisk("wrong")
 	inSync(t, 2, a, b)
 	b.write("log", "before, after")
 	must(t, os.Remove(b.path("rotated")))
@@ -332,8 +338,8 @@ func TestOldCopiesOnAllManagersReplaceNothing(t *testing.T) {
 			must(t, os.Remove(a.path("removed")))
 			a.sendTo(b)
 			b.stop()
-			a.swapDisk("copy", func() {})
-			b.swapDisk("copy", func() {})
+			a.swapDisk("copy")
+			b.swapDisk("copy")
 			a.write("created", "meanwhile") // it shows that the nodes have compared their indexes
 			has(t, "created", "meanwhile", b)
 			if err := a.wait(1500*time.Millisecond, b); err == nil || a.report().OldCopy == "" {
@@ -341,9 +347,9 @@ func TestOldCopiesOnAllManagersReplaceNothing(t *testing.T) {
 			}
 			want := map[string]string{"x": "new"}
 			if end == "the disks return" {
-				b.swapDisk("copy", func() {})
+				b.swapDisk("copy")
 				a.sendTo(b)
-				a.swapDisk("copy", func() {})
+				a.swapDisk("copy")
 			} else {
 				must(t, os.Remove(a.engine.folders[0].oldCopyFile()))
 				want = old
