@@ -210,7 +210,6 @@ func TestADiskWithoutAMarkerDoesNotEndTheTerm(t *testing.T) {
 
 func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	st, a, b := pair(t)
-	warns := func(text string) bool { return strings.Contains(fmt.Sprint(a.report().Warnings), text) }
 	must(t, errors.Join(os.Mkdir(a.path("../wrong"), 0o755), os.Mkdir(a.path("../empty"), 0o755)))
 	a.write("dir/upload", "an earlier file of that name")
 	a.sendTo(b)
@@ -221,16 +220,16 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	for _, name := range []string{"dir/upload", "spool", "temporary", "lock.ignored"} {
 		a.write(name, "stray")
 	}
-	eventually(t, "a notes the files", func() bool { return warns("lacks 3 files") })
+	a.warns("lacks 3 files")
 	must(t, os.Remove(a.path("temporary")))
-	eventually(t, "a forgets the removed file", func() bool { return warns("lacks 2 files") })
+	a.warns("lacks 2 files")
 	st.recorded(t, "wrote to the wrong disk")
 	st.handOver(b, 2)
 
 	// The operator moves one file aside, and the others to the active node.
 	must(t, os.Rename(a.path("dir"), a.path("../aside")))
 	a.write("late", "stray")
-	eventually(t, "a searches again", func() bool { return warns("lacks 3 files") })
+	a.warns("lacks 3 files")
 	for _, name := range []string{"spool", "late"} {
 		must(t, os.Rename(a.path(name), b.path(name)))
 	}
@@ -239,19 +238,20 @@ func TestFilesOnTheWrongDiskAreReportedUntilTheyArrive(t *testing.T) {
 	a.fails("is missing")
 	a.swapDisk("wrong")
 	inSync(t, 2, a, b)
-	eventually(t, "a forgets the files that have arrived", func() bool { return !warns("lacks 3") && !warns("lacks 2") })
-	if !warns("dir/upload") {
+	eventually(t, "a forgets the files that have arrived", func() bool {
+		return !a.hasWarning("lacks 3") && !a.hasWarning("lacks 2")
+	})
+	if !a.hasWarning("dir/upload") {
 		t.Fatalf("the right disk has ended the warning: %+v", a.report())
 	}
 	must(t, os.Rename(a.path("../aside"), b.path("dir")))
-	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
+	a.stopsWarning()
 	has(t, "dir/upload", "stray", a)
 }
 
 // The successor writes the same names as the node with the wrong disk, but not the same records.
 func TestTheApplicationDoesNotEndTheWarningOfTheWrongDisk(t *testing.T) {
 	st, a, b := pair(t)
-	warnings := func() string { return fmt.Sprint(a.report().Warnings) }
 	must(t, os.Mkdir(a.path("../wrong"), 0o755))
 	a.write("log", "before")
 	a.write("rotated", "before")
@@ -262,7 +262,7 @@ func TestTheApplicationDoesNotEndTheWarningOfTheWrongDisk(t *testing.T) {
 			must(t, os.Chtimes(a.path(name), time.Time{}, time.Now().Add(-time.Hour)))
 		}
 	})
-	eventually(t, "a notes the files", func() bool { return strings.Contains(warnings(), "lacks 3 files") })
+	a.warns("lacks 3 files")
 	st.handOver(b, 2)
 	a.swapDisk("wrong")
 	inSync(t, 2, a, b)
@@ -277,11 +277,11 @@ func TestTheApplicationDoesNotEndTheWarningOfTheWrongDisk(t *testing.T) {
 		text, _ := os.ReadFile(list)
 		return !strings.Contains(string(text), "copied")
 	})
-	if got := warnings(); !strings.Contains(got, "lacks 2 files") || !strings.Contains(got, list) {
-		t.Fatalf("a warns %s, want a warning about 2 files that names their list", got)
+	if !a.hasWarning("lacks 2 files") || !a.hasWarning(list) {
+		t.Fatalf("a warns %q, want a warning about 2 files that names their list", a.report().Warnings)
 	}
 	must(t, os.Remove(list))
-	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
+	a.stopsWarning()
 }
 
 // The folder's owner can rename the marker. The advice in the message then loses no file.
@@ -291,9 +291,9 @@ func TestRenamedMarker(t *testing.T) {
 	must(t, os.Chtimes(a.path("junk/data"), time.Now(), time.Now())) // as if file-sync had just written it
 	a.write("upload", "meanwhile")
 	a.fails("rename it back")
-	eventually(t, "a notes the file", func() bool { return strings.Contains(fmt.Sprint(a.report().Warnings), "marker was missing") })
+	a.warns("marker was missing")
 	must(t, os.Rename(a.path("junk"), a.path(".stfolder")))
-	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
+	a.stopsWarning()
 	a.sendTo(b)
 	has(t, "upload", "meanwhile", a, b)
 }

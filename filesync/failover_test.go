@@ -177,7 +177,7 @@ func TestAFailoverReportsThatFilesMayBeMissing(t *testing.T) {
 		t.Errorf("a restart ends the warning: %+v", b.report())
 	}
 	a.run()
-	eventually(t, "the warning ends", func() bool { return len(b.report().Warnings) == 0 })
+	b.stopsWarning()
 	if b.read("unsent") != "1" {
 		t.Error("the warning ended before the file was there")
 	}

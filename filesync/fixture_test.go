@@ -357,6 +357,22 @@ func (s *testNode) fails(text string) {
 	})
 }
 
+func (s *testNode) hasWarning(text string) bool {
+	return strings.Contains(fmt.Sprint(s.report().Warnings), text)
+}
+
+// warns waits until the node reports a warning with the text.
+func (s *testNode) warns(text string) {
+	s.t.Helper()
+	eventually(s.t, s.name+" warns "+text, func() bool { return s.hasWarning(text) })
+}
+
+// stopsWarning waits until the node reports no warning.
+func (s *testNode) stopsWarning() {
+	s.t.Helper()
+	eventually(s.t, s.name+" has no warning", func() bool { return len(s.report().Warnings) == 0 })
+}
+
 // allHave waits until the folders of the sites have exactly these contents.
 func allHave(t testing.TB, want map[string]string, sites ...*testNode) {
 	t.Helper()

@@ -88,7 +88,7 @@ func TestSilentWritesAreReported(t *testing.T) {
 	}
 
 	must(t, unix.Munmap(mapped))
-	eventually(t, "the warning ends", func() bool { return len(a.report().Warnings) == 0 })
+	a.stopsWarning()
 }
 
 // A new directory has no watch until a scan finds it, so its files raise no event. They can have
