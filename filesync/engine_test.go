@@ -12,30 +12,6 @@ import (
 	"github.com/understudy-ha/understudy/filesync/versions"
 )
 
-// running makes sites that run, of which the first is active.
-func running(t *testing.T, names ...string) (*store, []*testNode) {
-	st, s := newTestNodes(t, names...)
-	st.activate(names[0], 1)
-	for _, x := range s {
-		x.run()
-	}
-	inSync(t, 1, s...)
-	for i, x := range s {
-		x.sendTo(slices.Delete(slices.Clone(s), i, i+1)...)
-	}
-	return st, s
-}
-
-func pair(t *testing.T) (*store, *testNode, *testNode) {
-	st, s := running(t, "a", "b")
-	return st, s[0], s[1]
-}
-
-func trio(t *testing.T) (*store, *testNode, *testNode, *testNode) {
-	st, s := running(t, "a", "b", "c")
-	return st, s[0], s[1], s[2]
-}
-
 func TestChangesOfTheActiveReachAll(t *testing.T) {
 	_, a, b, c := trio(t)
 	a.write("notes/one.txt", "one")

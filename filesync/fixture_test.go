@@ -179,7 +179,7 @@ func (s *store) activate(name string, epoch cluster.Epoch) {
 	})
 }
 
-// A site is one node of a test.
+// A testNode is one node of a test.
 type testNode struct {
 	t      testing.TB
 	name   string
@@ -202,7 +202,7 @@ func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 	base, err := os.MkdirTemp("", "filesync")
 	must(t, err)
 	t.Cleanup(func() { os.RemoveAll(base) })
-	var sites []*testNode
+	var nodes []*testNode
 	for i, name := range names {
 		kind, units := cluster.Manager, []string(nil)
 		if name == "runner" {
@@ -224,9 +224,33 @@ func newTestNodes(t *testing.T, names ...string) (*store, []*testNode) {
 		st.change(func(v *cluster.View) {
 			v.Nodes[name] = cluster.Node{Name: name, Kind: kind, Address: ip, Key: id, Ports: cluster.Ports{FileSync: port}}
 		})
-		sites = append(sites, s)
+		nodes = append(nodes, s)
 	}
-	return st, sites
+	return st, nodes
+}
+
+// running starts nodes, and makes the first one active.
+func running(t *testing.T, names ...string) (*store, []*testNode) {
+	st, s := newTestNodes(t, names...)
+	st.activate(names[0], 1)
+	for _, x := range s {
+		x.run()
+	}
+	inSync(t, 1, s...)
+	for i, x := range s {
+		x.sendTo(slices.Delete(slices.Clone(s), i, i+1)...)
+	}
+	return st, s
+}
+
+func pair(t *testing.T) (*store, *testNode, *testNode) {
+	st, s := running(t, "a", "b")
+	return st, s[0], s[1]
+}
+
+func trio(t *testing.T) (*store, *testNode, *testNode, *testNode) {
+	st, s := running(t, "a", "b", "c")
+	return st, s[0], s[1], s[2]
 }
 
 // testLog shows what the nodes log when FILESYNC_TEST_LOG is set.
@@ -332,7 +356,7 @@ func (s *testNode) writeMany(dir string, n int) {
 	}
 }
 
-// wait calls Wait for all the peers. Without peers it returns when the site has scanned.
+// wait calls Wait for all the peers. Without peers it returns when the node has scanned.
 func (s *testNode) wait(timeout time.Duration, peers ...*testNode) error {
 	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
 	defer cancel()
@@ -348,7 +372,7 @@ func (s *testNode) sendTo(peers ...*testNode) {
 	must(s.t, s.wait(5*time.Minute, peers...))
 }
 
-// fails waits until the site reports a problem with the text.
+// fails waits until the node reports a problem with the text.
 func (s *testNode) fails(text string) {
 	s.t.Helper()
 	eventually(s.t, s.name+" reports "+text, func() bool {
@@ -373,10 +397,10 @@ func (s *testNode) stopsWarning() {
 	eventually(s.t, s.name+" has no warning", func() bool { return len(s.report().Warnings) == 0 })
 }
 
-// allHave waits until the folders of the sites have exactly these contents.
-func allHave(t testing.TB, want map[string]string, sites ...*testNode) {
+// allHave waits until the folders of the nodes have exactly these contents.
+func allHave(t testing.TB, want map[string]string, nodes ...*testNode) {
 	t.Helper()
-	for _, s := range sites {
+	for _, s := range nodes {
 		eventually(t, fmt.Sprintf("%s has the %d entries", s.name, len(want)), func() bool { return maps.Equal(s.contents(), want) })
 	}
 }
@@ -391,10 +415,10 @@ func eventually(t testing.TB, what string, cond func() bool) {
 	}
 }
 
-// inSync waits until the sites report to have everything, as of the epoch.
-func inSync(t testing.TB, epoch cluster.Epoch, sites ...*testNode) {
+// inSync waits until the nodes report to have everything, as of the epoch.
+func inSync(t testing.TB, epoch cluster.Epoch, nodes ...*testNode) {
 	t.Helper()
-	for _, s := range sites {
+	for _, s := range nodes {
 		eventually(t, fmt.Sprintf("%s complete in epoch %d", s.name, epoch), func() bool {
 			r := s.report()
 			return r.Epoch == epoch && r.Complete == cluster.Yes
@@ -402,10 +426,10 @@ func inSync(t testing.TB, epoch cluster.Epoch, sites ...*testNode) {
 	}
 }
 
-// has waits until a file reads as given at all sites.
-func has(t testing.TB, name, text string, sites ...*testNode) {
+// has waits until a file reads as given at all nodes.
+func has(t testing.TB, name, text string, nodes ...*testNode) {
 	t.Helper()
-	for _, s := range sites {
+	for _, s := range nodes {
 		eventually(t, fmt.Sprintf("%s has %s = %q", s.name, name, text), func() bool { return s.read(name) == text })
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// handshake dials a site with a certificate and returns how it ended. In TLS
+// handshake dials a node with a certificate and returns how it ended. In TLS
 // 1.3 the server's refusal reaches the client with the first read.
 func handshake(t *testing.T, s *testNode, cert tls.Certificate) error {
 	t.Helper()
@@ -131,11 +131,11 @@ func TestRunnerCannotPassForAManager(t *testing.T) {
 
 // A hand-over right after a change of keys waits for files while the nodes reconnect.
 func TestWaitSurvivesNewCertificates(t *testing.T) {
-	st, sites := newTestNodes(t, "a", "b")
+	st, nodes := newTestNodes(t, "a", "b")
 	ca := newAuthority(t)
 	var current [2]atomic.Pointer[tls.Certificate]
 	renew := func(i int) {
-		name := sites[i].opts.Name
+		name := nodes[i].opts.Name
 		cert, id := ca.issue(t, name, time.Now().Add(time.Hour))
 		current[i].Store(&cert)
 		st.change(func(v *cluster.View) {
@@ -145,14 +145,14 @@ func TestWaitSurvivesNewCertificates(t *testing.T) {
 		})
 	}
 	st.activate("a", 1)
-	for i, s := range sites {
+	for i, s := range nodes {
 		s.opts.CAs = ca.roots
 		s.opts.Certificate = func() (tls.Certificate, error) { return *current[i].Load(), nil }
 		renew(i)
 		s.run()
 	}
-	inSync(t, 1, sites...)
-	a, b := sites[0], sites[1]
+	inSync(t, 1, nodes...)
+	a, b := nodes[0], nodes[1]
 	for round := range 6 {
 		a.writeMany(strconv.Itoa(round), 50)
 		waited := make(chan error)
@@ -167,8 +167,8 @@ func TestWaitSurvivesNewCertificates(t *testing.T) {
 }
 
 func TestOpenConnectionsEndWithTheirCA(t *testing.T) {
-	st, sites := newTestNodes(t, "a", "b")
-	a, b := sites[0], sites[1]
+	st, nodes := newTestNodes(t, "a", "b")
+	a, b := nodes[0], nodes[1]
 	var trusted atomic.Pointer[x509.CertPool]
 	old, err := a.opts.CAs()
 	must(t, err)
