@@ -10,45 +10,17 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 )
 
-// node1 becomes active while it is Consul's leader. The leadership moves once, but not in the first
-// seconds and not while no other manager answers.
-func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		b := healthyTrio(t)
-		b.network.leader = "node1"
-		defer b.run()()
-		time.Sleep(20 * time.Second)
-		moved := func() []string {
-			b.network.mu.Lock()
-			defer b.network.mu.Unlock()
-			return slices.Clone(b.network.transfers)
-		}
-		if got := moved(); len(got) != 0 {
-			t.Fatalf("moved Consul's leader to %v although it was on a standby", got)
-		}
-		v := trio()
-		v.Elected = cluster.Assignment{Node: "node1", Epoch: 2}
-		v.Leader = cluster.Leader{Node: "node1", Epoch: 2, Held: true}
-		b.network.change(func() { b.network.peers["node2"] = syscall.ECONNREFUSED })
-		b.views <- v
-		time.Sleep(5 * time.Second) // a slow promotion, whose writes to Consul must not fail
-		v.Leader.Ready = true
-		b.views <- v
-		time.Sleep(calmFor - 100*time.Millisecond)
-		if got := moved(); len(got) != 0 {
-			t.Errorf("moved to %v in the middle of a failover", got)
-		}
-		time.Sleep(3 * time.Second)
-		if got := moved(); !slices.Equal(got, []string{"node3"}) {
-			t.Errorf("moved to %v, want node3, the only one that answers", got)
-		}
-		time.Sleep(time.Minute)
-		if got := moved(); len(got) != 1 {
-			t.Errorf("moved Consul's leader again: %v", got)
-		}
-	})
+// startTrio starts the watcher of node1, and sends it the view. leader is Consul's leader, and
+// reaches is what the other nodes answer. The watcher stops when the test ends.
+func startTrio(t *testing.T, v cluster.View, leader string, reaches map[string][]string) *fixture {
+	b := healthyTrio(t)
+	b.network.leader, b.network.reaches = leader, reaches
+	t.Cleanup(b.run())
+	b.views <- v
+	return b
 }
 
+// wantTransfers lets time pass, and then checks all transfers since the start.
 func (n *network) wantTransfers(t *testing.T, after time.Duration, want ...string) {
 	t.Helper()
 	time.Sleep(after)
@@ -59,13 +31,33 @@ func (n *network) wantTransfers(t *testing.T, after time.Duration, want ...strin
 	})
 }
 
+// node1 becomes active while it is Consul's leader. The leadership moves once, but not in the first
+// seconds and not while no other manager answers.
+func TestRaftLeaderIsMovedOffTheActive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := startTrio(t, trio(), "node1", nil)
+		n := b.network
+		n.wantTransfers(t, 20*time.Second) // the leader is on a standby
+
+		v := trio()
+		v.Elected = cluster.Assignment{Node: "node1", Epoch: 2}
+		v.Leader = cluster.Leader{Node: "node1", Epoch: 2, Held: true}
+		n.change(func() { n.peers["node2"] = syscall.ECONNREFUSED })
+		b.views <- v
+		time.Sleep(5 * time.Second) // a slow promotion, whose writes to Consul must not fail
+		v.Leader.Ready = true
+		b.views <- v
+		n.wantTransfers(t, calmFor-100*time.Millisecond) // in the middle of a failover
+		n.wantTransfers(t, 3*time.Second, "node3")       // the only one that answers
+		n.wantTransfers(t, time.Minute, "node3")
+	})
+}
+
 // node3 is Consul's leader and loses the active node2. node1 takes over only if it reaches node2.
 func TestRaftLeaderIsTakenFromABrokenLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := healthyTrio(t)
-		n := b.network
-		n.leader, n.reaches = "node3", map[string][]string{"node3": {"node1", "node2", "node3"}}
-		defer b.run()()
+		reaches := map[string][]string{"node3": {"node1", "node2", "node3"}}
+		n := startTrio(t, trio(), "node3", reaches).network
 		n.wantTransfers(t, 20*time.Second)
 
 		n.change(func() { n.reaches["node3"] = []string{"node1", "node3"} })
@@ -82,12 +74,10 @@ func TestRaftLeaderIsTakenFromABrokenLink(t *testing.T) {
 // The active node1 keeps Consul's leader while the link between the other two is broken.
 func TestRaftLeaderAvoidsABrokenLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trio()
-		n := b.network
-		n.leader, n.reaches = "node1", map[string][]string{"node2": {"node1", "node2"}, "node3": {"node1", "node3"}}
-		defer b.run()()
+		v := trio()
 		v.Elected.Node, v.Leader.Node = "node1", "node1"
-		b.views <- v
+		reaches := map[string][]string{"node2": {"node1", "node2"}, "node3": {"node1", "node3"}}
+		n := startTrio(t, v, "node1", reaches).network
 		n.wantTransfers(t, time.Minute)
 
 		n.change(func() { n.reaches["node3"] = []string{"node1", "node2", "node3"} })
@@ -99,10 +89,7 @@ func TestRaftLeaderAvoidsABrokenLink(t *testing.T) {
 // Consul's leader again. node1 must take over before node2 gives up, after 15 s.
 func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trioWithWitness("node3")
-		n := b.network
-		defer b.run()()
-		b.views <- v
+		n := startTrio(t, trioWithWitness("node3"), "node3", nil).network
 		moveTo := func(want string, node3Reaches ...string) time.Duration {
 			began := time.Now()
 			n.change(func() { n.reaches = map[string][]string{"node3": node3Reaches} })
@@ -124,12 +111,10 @@ func TestRaftLeaderIsTakenFromAFlappingLink(t *testing.T) {
 // be the only node that can win an election.
 func TestRaftLeaderYieldsToAWitnessWithMoreLinks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trioWithWitness("node3")
-		n := b.network
+		v := trioWithWitness("node3")
 		v.Leader = cluster.Leader{}
-		n.leader, n.reaches = "node1", map[string][]string{"node3": {"node1", "node2", "node3"}}
-		defer b.run()()
-		b.views <- v
+		reaches := map[string][]string{"node3": {"node1", "node2", "node3"}}
+		n := startTrio(t, v, "node1", reaches).network
 		n.wantTransfers(t, time.Minute)
 
 		n.change(func() { n.peers["node2"] = syscall.EHOSTUNREACH })
@@ -147,11 +132,7 @@ func TestRaftLeaderYieldsToAWitnessWithMoreLinks(t *testing.T) {
 // leader restarts the TTL of the lock's session, so a transfer would delay the failover.
 func TestRaftLeaderStaysWhileTheActiveIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trioWithWitness("node3")
-		n := b.network
-		n.leader = "node2"
-		defer b.run()()
-		b.views <- v
+		n := startTrio(t, trioWithWitness("node3"), "node2", nil).network
 		n.wantTransfers(t, 20*time.Second)
 
 		n.change(func() { n.leader, n.peers["node2"] = "node1", syscall.EHOSTUNREACH })
@@ -168,11 +149,7 @@ func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
 	for name, lossy := range map[string][]string{"the witness": {"node3"}, "this node": {"node2", "node3"}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b, v := healthyTrio(t), trioWithWitness("node3")
-				n := b.network
-				n.leader = "node2"
-				defer b.run()()
-				b.views <- v
+				n := startTrio(t, trioWithWitness("node3"), "node2", nil).network
 				n.lapse(lossyLapses, lossy...)
 				n.change(func() { n.leader = "node1" })
 				if len(lossy) == 1 {
@@ -189,10 +166,8 @@ func TestRaftLeaderAvoidsALossyLink(t *testing.T) {
 // If node1 blamed the witness, it would keep Consul's leader on the bad link for an hour.
 func TestLossyNodeDoesNotBlameTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, v := healthyTrio(t), trioWithWitness("node3")
+		b := startTrio(t, trioWithWitness("node3"), "node3", nil)
 		n := b.network
-		defer b.run()()
-		b.views <- v
 		n.lapse(1, "node2", "node3")
 		n.lapse(lossyLapses-1, "node3")
 		time.Sleep(3 * tryEvery)
