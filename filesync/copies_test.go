@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/filesync/replica"
 )
 
 // copyFolder copies the folder with times and owners, as for a backup or a new disk.
@@ -148,7 +149,7 @@ func TestAnOldCopyIsReportedUntilItHasCaughtUp(t *testing.T) {
 				a.stop()
 				a.run()
 				inSync(t, 1, a) // elections see no difference
-				time.Sleep(1200 * time.Millisecond)
+				a.engine.folders[0].updateOldCopy(map[*replica.Peer]time.Time{})
 				if r := a.report(); !strings.Contains(r.OldCopy, "Stop the application") || r.Problem != "" {
 					t.Fatalf("a reports %+v", r)
 				}

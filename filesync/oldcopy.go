@@ -41,18 +41,21 @@ func (f *folder) applyOldCopy() bool {
 	return isOld
 }
 
-// followOldCopy deletes oldCopyFile when the folder has caught up, or no other manager is left.
 func (s *session) followOldCopy() error {
 	readySince := map[*replica.Peer]time.Time{} // a peer that connects again is a new key
-	return s.every(time.Second, func() error {
-		if !s.applyOldCopy() || !s.engine.role.get().alone && !s.hasCaughtUp(readySince) {
-			return nil
-		}
-		if err := s.engine.stateDir.remove(s.oldCopyFile()); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			s.engine.opts.Logger.Warn("cannot record that an old copy is repaired", "folder", s.Name, "error", err)
-		}
-		return nil
-	})
+	return s.every(time.Second, func() error { s.updateOldCopy(readySince); return nil })
+}
+
+// updateOldCopy deletes oldCopyFile if the folder has caught up, or no other manager is left.
+func (f *folder) updateOldCopy(readySince map[*replica.Peer]time.Time) {
+	if !f.applyOldCopy() || !f.engine.role.get().alone && !f.hasCaughtUp(readySince) {
+		return
+	}
+	err := f.engine.stateDir.remove(f.oldCopyFile())
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		f.engine.opts.Logger.Warn("cannot record that an old copy is repaired",
+			"folder", f.Name, "error", err)
+	}
 }
 
 // hasCaughtUp reports whether a manager is ready, and the folder has what each such manager had
