@@ -45,6 +45,8 @@ type Vitals struct {
 	RaftBehind bool `json:"raft_behind,omitempty"`
 	// RaftLost is true on a voter whose Raft log was deleted.
 	RaftLost bool `json:"raft_lost,omitempty"`
+	// FullTempDirs has /tmp or /dev/shm if it is full. A daemon or PostgreSQL could not start then.
+	FullTempDirs []string `json:"full_temp_dirs,omitempty"`
 
 	StateLost   bool      `json:"state_lost,omitempty"` // membership.json is gone
 	Disks       []Disk    `json:"disks,omitempty"`

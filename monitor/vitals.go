@@ -51,7 +51,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		StateLost: v.stateLost(), RaftLost: v.raftLost(), Disks: v.disks(), KeptWrites: v.keptWrites(),
 		TookOverIn: n.local.get().TookOverIn, UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
-	v.last.Jobs = v.jobs()
+	v.last.Jobs, v.last.FullTempDirs = v.jobs(), v.fullTempDirs()
 	if v.conf != nil {
 		v.last.StatusPort = v.conf.StatusPort()
 	}
@@ -203,6 +203,22 @@ func (v *vitals) diskPaths() (paths []string) {
 		paths = append(paths, f.Path)
 	}
 	return append(paths, v.host.Layout.State, filepath.Join(v.host.Layout.FileSync(), "versions"))
+}
+
+// fullTempDirs returns the temporary directories that have no room. Any local user can fill them.
+// The units' sandboxes need /tmp, and PostgreSQL needs /dev/shm.
+func (v *vitals) fullTempDirs() (full []string) {
+	dirs := []string{"/tmp"}
+	if v.host.Record.Node.Kind.HasDatabase() {
+		dirs = append(dirs, "/dev/shm")
+	}
+	for _, dir := range dirs {
+		d := measureDisk(filepath.Join(v.host.Layout.Root, dir))
+		if d != nil && (d.IsFull() || d.IsOutOfInodes()) {
+			full = append(full, dir)
+		}
+	}
+	return full
 }
 
 // diskProbe measures the file system of a path.

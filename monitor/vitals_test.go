@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -164,6 +165,36 @@ func TestAHungDiskDoesNotStopTheMonitor(t *testing.T) {
 		}
 	case <-time.After(30 * time.Second):
 		t.Error("the monitor hangs with the disk")
+	}
+}
+
+func TestFullTempDirsAreReported(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: cannot mount a file system")
+		return
+	}
+	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+	v.host.Record.Node.Kind = cluster.Manager
+	var want []string
+	for _, c := range []struct {
+		dir  string
+		size int // of each file that fills it
+		opts string
+	}{{"/tmp", 0, "nr_inodes=200"}, {"/dev/shm", 64 << 10, "size=64k"}} {
+		dir := filepath.Join(v.host.Layout.Root, c.dir)
+		if err := errors.Join(os.MkdirAll(dir, 0o700), unix.Mount("temp", dir, "tmpfs", 0, c.opts)); err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = unix.Unmount(dir, unix.MNT_DETACH) }()
+		if got := v.fullTempDirs(); !slices.Equal(got, want) {
+			t.Errorf("with an empty %s, got %q, want %q", c.dir, got, want)
+		}
+		for i := 0; os.WriteFile(filepath.Join(dir, fmt.Sprint(i)), make([]byte, c.size), 0o600) == nil; {
+			i++
+		}
+		if want = append(want, c.dir); !slices.Equal(v.fullTempDirs(), want) {
+			t.Errorf("got %q, want %q", v.fullTempDirs(), want)
+		}
 	}
 }
 

@@ -108,6 +108,7 @@ var alarmCases = []struct {
 		b.Report.Files.Folders = map[string][]string{"/data": nil}
 	}},
 	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} }},
+	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.FullTempDirs = []string{"/tmp"} }},
 	{"critical disk a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true }},
 	{"critical disk b", func(_ *Snapshot, _, b *Node) {
 		b.Failing["storage"], b.Report.Vitals.Disks = "is full", []cluster.Disk{{Size: 20 << 30}}

@@ -168,6 +168,11 @@ func (j *judge) disks(n Node) {
 			j.add(Disk, n.Name, Warning, freeInodes, "%s has only %d inodes free for %s", n.Name, d.FreeInodes, d.Path).addCauses(d.Path)
 		}
 	}
+	for _, dir := range limitList(n.Report.Vitals.FullTempDirs) {
+		j.add(Disk, n.Name, Warning, "Make room there, but keep the files of PostgreSQL and systemd.",
+			"%s is full on %s, so a start of PostgreSQL or of a daemon can fail", dir, n.Name).
+			addCauses(dir)
+	}
 }
 
 // MonitorDown is the cause of the alarm Daemon for a node whose monitor does not run.
