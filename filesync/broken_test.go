@@ -89,7 +89,7 @@ func TestAHungDiskBreaksItsFolder(t *testing.T) {
 // a's reads hang while c fetches from it, and its heartbeats continue. c must still follow b.
 func TestAHungPeerBlocksNoStandby(t *testing.T) {
 	st, a, b, c := trio(t)
-	serving := a.engine.network.all()["c"].link.Load().serving
+	serving := a.engine.network.all()["c"].link.Load().serving["data"]
 	for range serveParallel {
 		serving <- struct{}{}
 	}
@@ -104,6 +104,28 @@ func TestAHungPeerBlocksNoStandby(t *testing.T) {
 	st.handOver(b, 2)
 	b.write("later", "1")
 	must(t, b.wait(requestTimeout/2, c))
+}
+
+// A read that hangs keeps its place, like an answer that is not sent yet.
+func TestHungReadsBlockNoOtherFolder(t *testing.T) {
+	st, s := newTestNodes(t, "a", "b")
+	a, b := s[0], s[1]
+	st.activate("a", 1)
+	for _, n := range s {
+		other := Folder{ID: "other", Name: "/other", Path: n.path("../other")}
+		n.opts.Folders = append(n.opts.Folders, other)
+		n.run()
+	}
+	a.write("x", "1")
+	a.sendTo(b)
+	l := a.engine.network.all()["b"].link.Load()
+	for range serveParallel {
+		answer, err := l.Request(nil, &protocol.Request{Folder: "data", Name: "x", Size: 1})
+		must(t, err)
+		defer answer.Close()
+	}
+	must(t, os.WriteFile(a.path("../other/upload"), []byte("2"), 0o644))
+	has(t, "../other/upload", "2", b)
 }
 
 // a's folder fails while b fetches from it, but a can still read it.

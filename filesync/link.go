@@ -24,7 +24,7 @@ const (
 	silenceTimeout = 5 * time.Second // after which a connection is dead
 	requestTimeout = 2 * time.Minute // for one block, should the disk of a live peer hang
 	entriesPerPage = 500
-	serveParallel  = 32 // blocks
+	serveParallel  = 32 // blocks of one folder
 
 	// readyLabel marks a folder that works, and whose whole index has been sent. The epoch that
 	// the sender knows follows it.
@@ -50,9 +50,9 @@ type link struct {
 	conn    *tls.Conn
 	bep     protocol.Connection
 	owners  ownerPool
-	serving chan struct{} // a semaphore
-	opened  chan struct{} // closed when the replicas know the peer
-	ended   chan struct{} // closed when no more announcements arrive
+	serving map[string]chan struct{} // a semaphore by folder ID, because a folder may hang
+	opened  chan struct{}            // closed when the replicas know the peer
+	ended   chan struct{}            // closed when no more announcements arrive
 	sending sync.WaitGroup
 	tops    atomic.Pointer[map[string]top] // in the last heartbeat, by the ID of the folder
 
@@ -60,8 +60,11 @@ type link struct {
 }
 
 func openLink(e *Engine, p *peer, conn *tls.Conn) *link {
-	l := &link{engine: e, peer: p, conn: conn, owners: ownerPool{}, serving: make(chan struct{}, serveParallel),
+	l := &link{engine: e, peer: p, conn: conn, owners: ownerPool{}, serving: map[string]chan struct{}{},
 		opened: make(chan struct{}), ended: make(chan struct{})}
+	for _, f := range e.folders {
+		l.serving[f.ID] = make(chan struct{}, serveParallel)
+	}
 	id := protocol.NewDeviceID(conn.ConnectionState().PeerCertificates[0].Raw)
 	frames := &frameReader{from: timeoutReader{conn}}
 	l.bep = protocol.NewConnection(id, frames, conn, conn.NetConn(), l, nil, protocol.CompressionNever, nil)
@@ -313,11 +316,11 @@ func (l *link) Request(_ protocol.Connection, r *protocol.Request) (protocol.Req
 		return nil, protocol.ErrNoSuchFile
 	}
 	select {
-	case l.serving <- struct{}{}:
+	case l.serving[f.ID] <- struct{}{}:
 	case <-l.ended: // any number of requests may wait here
 		return nil, protocol.ErrClosed
 	}
-	answer := response{serving: l.serving}
+	answer := response{serving: l.serving[f.ID]}
 	if data, ok := l.engine.hot.Get(string(r.Hash)); ok {
 		answer.data = data
 		return answer, nil

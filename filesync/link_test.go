@@ -94,7 +94,7 @@ func TestARunnersRequestsEndWithItsRemoval(t *testing.T) {
 	a.sendTo(runner)
 	l := a.engine.network.all()["runner"].link.Load()
 	for range serveParallel { // answers that the runner does not read
-		l.serving <- struct{}{}
+		l.serving["data"] <- struct{}{}
 	}
 	result := make(chan error, 1)
 	go func() {

@@ -222,7 +222,7 @@ func TestAFetchUnderWayLeavesTheReserveFree(t *testing.T) {
 	a.run()
 	b.run()
 	a.sendTo(b)
-	serving := a.engine.network.all()["b"].link.Load().serving
+	serving := a.engine.network.all()["b"].link.Load().serving["data"]
 	for range serveParallel {
 		serving <- struct{}{}
 	}

@@ -18,7 +18,7 @@ import (
 
 // stall keeps a peer from fetching data until resume is called. Announcements still flow.
 func (s *testNode) stall(peer *testNode) (resume func()) {
-	serving := s.engine.network.all()[peer.name].link.Load().serving
+	serving := s.engine.network.all()[peer.name].link.Load().serving["data"]
 	for range serveParallel {
 		serving <- struct{}{}
 	}
