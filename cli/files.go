@@ -183,10 +183,9 @@ func (m *member) waitForFiles(ctx context.Context, p *progress, from cluster.Nod
 	}
 }
 
-// waitForSuccessor is waitForFiles for the commands that have --skip-files. Without nodes, any
-// manager will do.
-func (m *member) waitForSuccessor(ctx context.Context, p *progress, from cluster.Node, nodes ...string) error {
-	if err := m.waitForFiles(ctx, p, from, cluster.FilesWait{Count: 1, Nodes: nodes}); err != nil {
+// waitForSuccessor is waitForFiles for the commands that have --skip-files.
+func (m *member) waitForSuccessor(ctx context.Context, p *progress, from cluster.Node, w cluster.FilesWait) error {
+	if err := m.waitForFiles(ctx, p, from, w); err != nil {
 		return fmt.Errorf("%w\nSee 'understudy files status'. Allow more time with --timeout, or continue without these files with --skip-files", err)
 	}
 	return nil

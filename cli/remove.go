@@ -52,7 +52,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	p := newProgress(c)
 	if !c.Bool("skip-files") {
 		r.WaitFiles = func(ctx context.Context, from cluster.Node, to ...string) error {
-			return m.waitForSuccessor(ctx, p, from, to...)
+			return m.waitForSuccessor(ctx, p, from, cluster.FilesWait{Count: 1, Nodes: to})
 		}
 	}
 	if err := r.Remove(ctx, view, name, p.Step); err != nil {

@@ -122,13 +122,14 @@ func checkCanBeActive(view cluster.View, name string) error {
 }
 
 // handOver asks the active node to hand over. That node waits for the files itself; the command
-// waits for them first only to show the progress.
+// waits for them first only to show the progress, and what is missing.
 func (m *member) handOver(ctx context.Context, p *progress, from cluster.Node, target string, skipFiles bool) error {
 	if !skipFiles {
 		if err := m.peers.SetActive(ctx, from, api.SetActiveRequest{Node: target, Check: true}); err != nil {
 			return err
 		}
-		if err := m.waitForSuccessor(ctx, p, from, target); err != nil {
+		w := cluster.FilesWait{Count: 1, Nodes: []string{target}, Full: true}
+		if err := m.waitForSuccessor(ctx, p, from, w); err != nil {
 			return err
 		}
 	}
