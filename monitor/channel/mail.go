@@ -39,10 +39,12 @@ func (m mailer) send(ctx context.Context, message alert.Message) error {
 }
 
 // isRefusal reports whether the server has refused a recipient. A server can also do that after the
-// text, as for a recipient's filter. Only a permanent error counts there.
+// text, as for a recipient's filter. Only a permanent error or a full mailbox counts there.
 func isRefusal(err error) bool {
+	const noStorage = 452
 	e, ok := errors.AsType[*mail.SendError](err)
-	return ok && e.Reason == mail.ErrSMTPRcptTo || errors.Is(err, errRefused)
+	isFull := ok && e.Reason == mail.ErrSMTPDataClose && e.ErrorCode() == noStorage
+	return ok && e.Reason == mail.ErrSMTPRcptTo || isFull || errors.Is(err, errRefused)
 }
 
 func (m mailer) sendTo(ctx context.Context, to string, message alert.Message) error {

@@ -52,7 +52,8 @@ func (m *mailbox) Mail(string, *smtp.MailOptions) error {
 
 func (m *mailbox) Data(r io.Reader) error {
 	text, err := io.ReadAll(r)
-	if code := map[string]int{"filtered@example.org": 550, "busy@example.org": 451}[m.to]; code != 0 {
+	codes := map[string]int{"filtered@example.org": 550, "busy@example.org": 451, "quota@example.org": 452}
+	if code := codes[m.to]; code != 0 {
 		return &smtp.SMTPError{Code: code, Message: "refused"}
 	}
 	if m.to == "pager@example.org" && len(text) > 2000 {
@@ -133,7 +134,7 @@ func TestRefusedRecipientHoldsUpNobody(t *testing.T) {
 	if m.send(t.Context(), message) == nil {
 		t.Error("a mail that nobody got is not retried")
 	}
-	m.To = append(m.To, "ops@example.org")
+	m.To = append(m.To, "quota@example.org", "ops@example.org")
 	if err := m.send(t.Context(), message); err != nil || len(got) != 1 {
 		t.Fatalf("%d mails arrived, want 1: %v", len(got), err)
 	}
