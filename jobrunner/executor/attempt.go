@@ -73,6 +73,9 @@ func (a *attempt) run(e *Executor, o jobs.Order) jobs.Result {
 	if job.Resumable {
 		dir, err := writeProgress(e.dir, o.Start.Progress)
 		defer os.RemoveAll(dir)
+		if errors.Is(err, syscall.ENOSPC) { // the fault is this node's, so the job can wait
+			return jobs.Result{Outcome: jobs.NotStarted, Detail: "restore its progress: " + err.Error()}
+		}
 		if err != nil {
 			return jobs.Result{Outcome: jobs.Failure, Detail: "restore its progress: " + err.Error()}
 		}

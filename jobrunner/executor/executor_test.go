@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -103,5 +104,21 @@ func TestAJobWaitsForItsProgram(t *testing.T) {
 		if r, _ := finish(t, e, o); r.Result.Outcome != c.want {
 			t.Errorf("%+v: got %+v", c, r.Result)
 		}
+	}
+}
+
+// Otherwise the job would fail for good, although another node could continue it.
+func TestAJobWaitsForRoomForItsProgress(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Log("not root: no disk of a given size can be made")
+		return
+	}
+	e, o := start(t, "echo ran", time.Minute, jobs.Progress{"state": make([]byte, 256<<10)})
+	if err := syscall.Mount("tmpfs", e.dir, "tmpfs", 0, "size=64k"); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = syscall.Unmount(e.dir, syscall.MNT_DETACH) })
+	if r, output := finish(t, e, o); r.Result.Outcome != jobs.NotStarted || output != "" {
+		t.Errorf("%+v, %q", r.Result, output)
 	}
 }
