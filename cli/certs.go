@@ -19,6 +19,8 @@ import (
 	"github.com/understudy-ha/understudy/node"
 )
 
+const seeStolenCA = `See "If ca.key was stolen" in docs/guides/certificates.md.`
+
 func certsCommand() *urfave.Command {
 	return &urfave.Command{
 		Name: "certs", Usage: "show and rotate certificates",
@@ -36,7 +38,9 @@ func certsCommand() *urfave.Command {
 				UsageText: "understudy certs rotate [options] [NAME...]\n\n" +
 					"Without NAME, the command rotates the certificates of all members in turn.\n" +
 					"Members also renew their certificates automatically, after two thirds of the lifetime.\n\n" +
-					"With --ca the cluster gets a new CA first. Every member must answer.\nExisting join tokens are no longer valid afterwards.\n\n" +
+					"With --ca the cluster gets a new CA first. Every member must answer.\nExisting join tokens are no longer valid afterwards.\n" +
+					"Every manager gets the new key, even one that a thief of the old key has added.\n" +
+					seeStolenCA + "\n\n" +
 					"example: understudy certs rotate alpha\n         understudy certs rotate --ca\n" +
 					"         understudy certs rotate --gossip\n         sudo understudy certs rotate --offline"},
 		},
@@ -201,7 +205,12 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	defer m.close()
 	if c.Bool("ca") {
-		return m.replaceCA(ctx, c)
+		if err := m.replaceCA(ctx, c); err != nil {
+			return err
+		}
+		fmt.Fprintln(out(c), "A thief of the old key may have added members and users, and those remain.")
+		fmt.Fprintln(out(c), seeStolenCA)
+		return nil
 	}
 	view, err := m.view(ctx)
 	if err != nil {

@@ -50,7 +50,8 @@ func TestNewCA(t *testing.T) {
 			t.Fatalf("after the interrupted rotation the CAs are %v, want two", begun)
 		}
 		expect(t, g.command(t, "node1", "certs", "show"), 0, "(CA)", "(other CA)")
-		lines := []string{"another one follows", "The cluster has a new CA", "tokens are no longer valid"}
+		lines := []string{"another one follows", "The cluster has a new CA", "tokens are no longer valid",
+			`"If ca.key was stolen"`}
 		for _, name := range all {
 			lines = append(lines, name+" trusts both CAs", name+" has a new certificate", name+" trusts the new CA alone")
 		}
