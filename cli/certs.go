@@ -271,7 +271,7 @@ func (m *member) replaceGossipKey(ctx context.Context, c *urfave.Context) error 
 	}
 	fmt.Fprintf(out(c), "%s, on %s.\n", message, cluster.Plural(len(view.Nodes), "member"))
 	fmt.Fprintln(out(c), "Forged gossip outlasts the old key.")
-	fmt.Fprintln(out(c), "If that key was stolen, restart understudy-consul on each manager and witness in turn.")
+	fmt.Fprintln(out(c), "If that key was stolen, stop understudy-consul on all members, the active node last. Then start it on all.")
 	return nil
 }
 

@@ -77,7 +77,7 @@ func (g *testCluster) replaceGossipKey(t *testing.T, from string, members int) {
 	t.Helper()
 	was := g.gossipKey(t, from)
 	expect(t, g.command(t, from, "certs", "rotate", "--gossip"), 0, fmt.Sprintf("Consul's gossip has a new key, on %d members.", members),
-		"Forged gossip outlasts the old key.")
+		"Forged gossip outlasts the old key.", "stop understudy-consul on all members")
 	now := g.gossipKey(t, from)
 	if now == was {
 		t.Error("the gossip key has not changed")
