@@ -205,12 +205,7 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	defer m.close()
 	if c.Bool("ca") {
-		if err := m.replaceCA(ctx, c); err != nil {
-			return err
-		}
-		fmt.Fprintln(out(c), "A thief of the old key may have added members and users, and those remain.")
-		fmt.Fprintln(out(c), seeStolenCA)
-		return nil
+		return m.replaceCA(ctx, c)
 	}
 	view, err := m.view(ctx)
 	if err != nil {
@@ -243,7 +238,8 @@ func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
 		return err
 	}
 	say("The cluster has a new CA. Existing join tokens are no longer valid.")
-	say("Consul keeps its open connections. If the old CA was stolen, restart understudy-consul on each manager and witness in turn.")
+	say("A thief of the old key keeps open connections to Consul, and may have added members.")
+	say(seeStolenCA)
 	return nil
 }
 
@@ -270,8 +266,8 @@ func (m *member) replaceGossipKey(ctx context.Context, c *urfave.Context) error 
 		return err
 	}
 	fmt.Fprintf(out(c), "%s, on %s.\n", message, cluster.Plural(len(view.Nodes), "member"))
-	fmt.Fprintln(out(c), "Forged gossip outlasts the old key.")
-	fmt.Fprintln(out(c), "If that key was stolen, stop understudy-consul on all members, the active node last. Then start it on all.")
+	fmt.Fprintln(out(c), "Forged gossip outlasts the old key. If that key was stolen,")
+	fmt.Fprintln(out(c), "stop understudy-consul on all members, the active node last. Then start it on all.")
 	return nil
 }
 
