@@ -36,6 +36,25 @@ func TestCheckRemoval(t *testing.T) {
 	}
 }
 
+// In sync_mode strict, the winner opens only when its lost standby is removed.
+func TestCheckRemovalWhileWinnerAwaitsStandbys(t *testing.T) {
+	v := View{
+		Nodes:   map[string]Node{"a": {Kind: Manager}, "b": {Kind: Manager}},
+		Sync:    SyncSet{Epoch: 1, Active: "a", Members: []string{"b"}, K: 1},
+		Elected: Assignment{Node: "a", Epoch: 2},
+	}
+	for leader, allowed := range map[*Leader]bool{
+		{Node: "a", Epoch: 2, Held: true, Timeline: 3}: true,
+		{Node: "a", Epoch: 2, Held: true}:              false, // its replay may still fail
+		{Node: "a", Epoch: 2, Timeline: 3}:             false,
+	} {
+		v.Leader = *leader
+		if err := v.CheckRemoval("b"); (err == nil) != allowed {
+			t.Errorf("%+v: got %v, want allowed: %t", leader, err, allowed)
+		}
+	}
+}
+
 func TestCheckQuorumWithout(t *testing.T) {
 	v := View{Nodes: map[string]Node{"a": {Kind: Manager}, "b": {Kind: Manager}, "w": {Kind: Witness}, "r": {Kind: Runner}}}
 	for _, c := range []struct {
