@@ -24,6 +24,7 @@ import (
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/deadman"
 	"github.com/understudy-ha/understudy/pgrepl"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
 	"github.com/understudy-ha/understudy/pgrepl/helper"
 	"github.com/understudy-ha/understudy/registry"
 	"github.com/understudy-ha/understudy/services"
@@ -49,6 +50,7 @@ type adapters struct {
 	settings   atomic.Pointer[cluster.SettingsReport]
 	rules      atomic.Pointer[cluster.RulesReport]
 	loginsWait atomic.Bool
+	lastExport atomic.Value // the ID of the last export that has an event
 
 	// changingCerts keeps a renewal from writing back the CAs that a rotation has just replaced.
 	changingCerts sync.Mutex
@@ -201,10 +203,18 @@ func (p postgres) Export(ctx context.Context, epoch cluster.Epoch, fork wal.LSN,
 		err = fmt.Errorf("%w: %w", handlerrunner.ErrSetAside, err)
 	}
 	if s.ID != "" {
-		s.Files = nil // too many for an event
-		p.journal.Write(cluster.EventDivergence, epoch, s.Announcement(), s)
+		p.recordExport(epoch, s)
 	}
 	return s.ID != "" && s.NeedsReview(), err
+}
+
+// recordExport records the event of an export once. Each retry of a clone finds the same export,
+// and Consul keeps only the newest events.
+func (a *adapters) recordExport(epoch cluster.Epoch, s divergence.Summary) {
+	if a.lastExport.Swap(s.ID) != s.ID {
+		s.Files = nil // too many for an event
+		a.journal.Write(cluster.EventDivergence, epoch, s.Announcement(), s)
+	}
 }
 
 // writtenFiles returns the files that an export may have to list. The export does not depend on

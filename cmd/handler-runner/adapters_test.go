@@ -14,9 +14,11 @@ import (
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/certs"
 	"github.com/understudy-ha/understudy/cluster"
+	"github.com/understudy-ha/understudy/cmd/internal/daemon"
 	"github.com/understudy-ha/understudy/filesync/folders"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
+	"github.com/understudy-ha/understudy/pgrepl/divergence"
 )
 
 // contentFileSync still sees its folder through a bind mount, and has nothing to send.
@@ -78,6 +80,18 @@ func TestReconfigureLeavesTheSharedRecordAlone(t *testing.T) {
 	}
 	if text, err := os.ReadFile(host.Layout.ConsulConfig()); !strings.Contains(string(text), "10.0.0.2") {
 		t.Errorf("a new gossip key has dropped the new member from Consul's configuration: %s %v", text, err)
+	}
+}
+
+// A node with a full disk tries to rejoin every few seconds, and finds the same export each time.
+func TestAnExportGetsOneEvent(t *testing.T) {
+	var events strings.Builder
+	a := &adapters{journal: daemon.NewJournal(nil, cluster.Node{}, slog.New(slog.NewTextHandler(&events, nil)))}
+	for _, id := range []string{"first", "first", "second"} {
+		a.recordExport(1, divergence.Summary{ID: id})
+	}
+	if got := events.String(); strings.Count(got, "show first") != 1 || strings.Count(got, "show second") != 1 {
+		t.Errorf("want one event for each export, got:\n%s", got)
 	}
 }
 
