@@ -61,11 +61,12 @@ func (a *ancestry) fetch(ctx context.Context, v cluster.View) (t activeTimeline,
 // hasDiverged reports whether this node has WAL that the active node lacks.
 func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cluster.Database) cluster.Tri {
 	active, state := o.View.Leader, a.state.get()
+	ownOrigins := state.originsAgainst(active)
 	if !active.HasPromoted() || active.Node == a.Node {
 		return cluster.Unknown
 	}
 	// A directory that was rebuilt from a former active node may wait for WAL that nobody has.
-	if o.Rebuilt == cluster.Yes && db.Running != cluster.Yes && state.Origins.mayCollide(active) {
+	if o.Rebuilt == cluster.Yes && db.Running != cluster.Yes && ownOrigins.mayCollide(active) {
 		return cluster.Yes
 	}
 	if o.State == cluster.Standby && db.Running != cluster.Yes && db.Position.LSN == 0 {
@@ -79,7 +80,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 	own := state.wasMinorityPrimary(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
 	lost := own && (state.MinorityLost || db.Position.Timeline == active.Timeline)
 	undone := o.View.IsUndone(db.Position.Timeline) && !o.View.IsUndone(active.Timeline)
-	if lost || undone || state.Origins.collide(active, db.Position.Timeline) {
+	if lost || undone || ownOrigins.collide(active, db.Position.Timeline) {
 		return cluster.Yes
 	}
 	if db.Streaming && db.Upstream == o.View.Nodes[active.Node].Address {
@@ -108,7 +109,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 //
 // The caller holds changing.
 func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool, error) {
-	active, own, db := v.Leader, a.state.get().Origins, a.db.cached()
+	active, own, db := v.Leader, a.state.get().originsAgainst(v.Leader), a.db.cached()
 	otherPromotion := len(own) > 0 && own[len(own)-1].Epoch != active.Epoch
 	if !otherPromotion && db.Streaming && db.Upstream == v.Nodes[active.Node].Address {
 		return true, nil

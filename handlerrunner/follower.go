@@ -97,14 +97,14 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 		return false, nil
 	}
 	if o.Running != cluster.Yes {
-		if state.Origins.mayCollide(active) || len(state.Opened) > 0 && !o.AwaitsWAL || !admitsUnknownPositions(o.View) {
+		if state.originsAgainst(active).mayCollide(active) || len(state.Opened) > 0 && !o.AwaitsWAL || !admitsUnknownPositions(o.View) {
 			return false, nil
 		}
 	} else if ancestor, err := f.ancestry.isAncestorOfActive(ctx, o.View); err != nil || !ancestor {
 		return false, err
 	}
 	if (active.Ready || active.HandingOver) && o.View.SyncMode() != cluster.Async {
-		return true, f.state.clearOrigins()
+		return true, f.state.dropOrigins(active)
 	}
 	return true, f.state.recordOrigins(active.Origins)
 }

@@ -175,14 +175,15 @@ func (r *rejoiner) giveUpWrites(ctx context.Context, v cluster.View, state nodeS
 
 // describe compares the WAL of this node, which ends at end, with the active node's history.
 func (r *rejoiner) describe(ctx context.Context, v cluster.View, state nodeState, end wal.Position) cluster.Rebuild {
-	d := cluster.Rebuild{Collides: state.Origins.collide(v.Leader, end.Timeline), Undone: v.IsUndone(end.Timeline), Created: state.created()}
+	own := state.originsAgainst(v.Leader)
+	d := cluster.Rebuild{Collides: own.collide(v.Leader, end.Timeline), Undone: v.IsUndone(end.Timeline), Created: state.created()}
 	history, err := r.Postgres.History(ctx, end.Timeline)
 	if err != nil || end.LSN == 0 {
 		return d
 	}
 	d.Undone = v.IsUndoneWith(state.Minority, end.Timeline, history)
 	active := r.ancestry.cached()
-	d.Diverged, d.Fork = !active.descendsFrom(end, history), active.forkPoint(v.Leader, state.Origins, history, end)
+	d.Diverged, d.Fork = !active.descendsFrom(end, history), active.forkPoint(v.Leader, own, history, end)
 	if replayed := r.db.lastReplayed(); replayed > 0 { // a part of a record may lie beyond it
 		end.LSN = min(end.LSN, replayed)
 	}
@@ -232,7 +233,7 @@ func (r *rejoiner) export(ctx context.Context, v cluster.View, state nodeState, 
 	if err != nil {
 		return false, err
 	}
-	fork, epoch := t.forkPoint(v.Leader, state.Origins, history, at), state.LockEpoch
+	fork, epoch := t.forkPoint(v.Leader, state.originsAgainst(v.Leader), history, at), state.LockEpoch
 	if wasMinorityPrimary {
 		fork, epoch = min(fork, state.Minority.Fork.LSN), state.Minority.Epoch
 	}
@@ -293,9 +294,9 @@ func (r *rejoiner) recordRebuilt(ctx context.Context, source cluster.Leader) err
 	r.db.setFollowedEpoch(0)
 	err := r.state.update(func(n *nodeState) {
 		n.Minority, n.MinorityLost, n.Opened, n.Origins, n.Rebuilt = nil, false, nil, nil, true
-		n.Unreplayable = wal.Position{}
+		n.Unreplayable, n.DroppedOrigin = wal.Position{}, lastOrigin(source)
 		if !source.Ready { // see allowRejoins in promoter.open
-			n.Origins = slices.Clone(source.Origins)
+			n.Origins, n.DroppedOrigin = slices.Clone(source.Origins), cluster.Origin{}
 		}
 	})
 	if err != nil || r.state.get().Promise <= source.Epoch {

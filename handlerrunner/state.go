@@ -33,6 +33,8 @@ type savedState struct {
 	// two apart. An origin is recorded before its first WAL, and dropped when its node has opened
 	// to clients: k standbys have the timeline then, so every election sees it.
 	Origins origins `json:"origins,omitempty"`
+	// DroppedOrigin is the last origin that was dropped; see originsAgainst.
+	DroppedOrigin cluster.Origin `json:"dropped_origin,omitzero"`
 	// Opened are the timelines on which this node accepted writes as the active node, since its
 	// data directory was last rebuilt. Their WAL may exist nowhere else.
 	Opened []wal.Timeline `json:"opened,omitempty"`
@@ -98,6 +100,17 @@ const maxTimelines = 16
 
 // origins lists promotions, oldest first.
 type origins []cluster.Origin
+
+// originsAgainst returns the origins to compare with those of an active node. A dropped one counts
+// again if that node's WAL comes from an earlier promotion, and lacks this one. The earlier one was
+// aborted then, and only a change to sync_mode async lets such a node win.
+func (s savedState) originsAgainst(active cluster.Leader) origins {
+	hasEarlier := len(active.Origins) > 0 && active.Origins[0].Epoch < s.DroppedOrigin.Epoch
+	if !hasEarlier || slices.Contains(active.Origins, s.DroppedOrigin) {
+		return s.Origins
+	}
+	return append(origins{s.DroppedOrigin}, s.Origins...)
+}
 
 // upTo returns the promotions that WAL on timeline tl contains.
 func (o origins) upTo(tl wal.Timeline) (found origins) {
@@ -258,7 +271,7 @@ func (s *stateStore) applyView(v cluster.View) {
 		s.log.Info("pause", "paused", paused)
 	}
 	if n := len(now.Origins); n > 0 && now.Origins[n-1].Epoch == active.Epoch && active.Ready && v.SyncMode() != cluster.Async {
-		_ = s.clearOrigins() // a failure costs a clone at worst
+		_ = s.dropOrigins(active) // a failure costs a clone at worst
 	}
 }
 
@@ -268,12 +281,26 @@ func (s *stateStore) recordOrigins(o origins) error {
 	return s.update(func(n *nodeState) { n.Origins = slices.Clone(o[max(0, len(o)-maxTimelines):]) })
 }
 
-// clearOrigins drops all origins. The caller holds changing.
-func (s *stateStore) clearOrigins() error {
-	if len(s.get().Origins) == 0 {
+// dropOrigins drops all origins for an active node that has opened. It fails only if some remain,
+// so a standby that cannot save its state still follows. The caller holds changing.
+func (s *stateStore) dropOrigins(active cluster.Leader) error {
+	now, last := s.get(), lastOrigin(active)
+	if len(now.Origins) == 0 && now.DroppedOrigin == last {
 		return nil
 	}
-	return s.update(func(n *nodeState) { n.Origins = nil })
+	err := s.update(func(n *nodeState) { n.Origins, n.DroppedOrigin = nil, last })
+	if len(now.Origins) == 0 {
+		return nil
+	}
+	return err
+}
+
+// lastOrigin returns the promotion of an active node, or zero if it has none.
+func lastOrigin(active cluster.Leader) (last cluster.Origin) {
+	if n := len(active.Origins); n > 0 {
+		last = active.Origins[n-1]
+	}
+	return last
 }
 
 // recordOpened saves that clients are about to write on a timeline. The caller holds changing.
