@@ -105,11 +105,15 @@ type origins []cluster.Origin
 // again if that node's WAL comes from an earlier promotion, and lacks this one. The earlier one was
 // aborted then, and only a change to sync_mode async lets such a node win.
 func (s savedState) originsAgainst(active cluster.Leader) origins {
-	hasEarlier := len(active.Origins) > 0 && active.Origins[0].Epoch < s.DroppedOrigin.Epoch
-	if !hasEarlier || slices.Contains(active.Origins, s.DroppedOrigin) {
+	if !origins(active.Origins).skips(s.DroppedOrigin) {
 		return s.Origins
 	}
 	return append(origins{s.DroppedOrigin}, s.Origins...)
+}
+
+// skips reports whether the list begins before a promotion, and lacks it.
+func (o origins) skips(origin cluster.Origin) bool {
+	return len(o) > 0 && o[0].Epoch < origin.Epoch && !slices.Contains(o, origin)
 }
 
 // upTo returns the promotions that WAL on timeline tl contains.
@@ -278,7 +282,12 @@ func (s *stateStore) applyView(v cluster.View) {
 // recordOrigins saves promotions before their first WAL is written or received. The list must
 // include those that this node's WAL contains already. The caller holds changing.
 func (s *stateStore) recordOrigins(o origins) error {
-	return s.update(func(n *nodeState) { n.Origins = slices.Clone(o[max(0, len(o)-maxTimelines):]) })
+	return s.update(func(n *nodeState) {
+		n.Origins = slices.Clone(o[max(0, len(o)-maxTimelines):])
+		if o.skips(n.DroppedOrigin) { // this node has followed it, but got none of its WAL
+			n.DroppedOrigin = cluster.Origin{}
+		}
+	})
 }
 
 // dropOrigins drops all origins for an active node that has opened. It fails only if some remain,
