@@ -4,6 +4,7 @@ import (
 	"context"
 	"os"
 	"os/user"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -39,6 +40,34 @@ func TestANodeReportsWhatItsJobsLack(t *testing.T) {
 		r.host.Config.Jobs = config.Jobs{{Name: "mail", Where: c.where, User: c.user, Command: []string{c.program}, Directory: c.directory}}
 		if got := r.missing(); !strings.Contains(got, c.want) || c.want == "" && got != "" {
 			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
+// A job there would read old files, and could succeed.
+func TestARunnerThatGetsNoNewFilesOffersNoJobs(t *testing.T) {
+	me, err := user.Current()
+	must(t, err)
+	folders := []config.Folder{{Path: "/srv/files"}}
+	for name, c := range map[string]struct {
+		folders []config.Folder
+		files   cluster.FilesReport
+		offers  int
+	}{
+		"file-sync works":        {folders, cluster.FilesReport{At: time.Now()}, 1},
+		"it has no folders":      {nil, cluster.FilesReport{}, 1},
+		"file-sync does not run": {folders, cluster.FilesReport{}, 0},
+		"its disk is full":       {folders, cluster.FilesReport{At: time.Now(), NoRoom: true}, 0},
+		"a folder fails":         {folders, cluster.FilesReport{At: time.Now(), Broken: true}, 0},
+	} {
+		r := &Runner{host: &node.Host{Layout: config.Paths(t.TempDir())}}
+		r.host.Config.Jobs = config.Jobs{{Name: "mail", User: me.Username}}
+		r.host.Config.Files, c.files.PID = c.folders, os.Getpid()
+		must(t, os.MkdirAll(filepath.Dir(r.host.Layout.Files()), 0o755))
+		must(t, statefile.Write(r.host.Layout.Files(), c.files))
+		// The leases of its running attempts still need the clock.
+		if o, err := r.Offer(); err != nil || len(o.Names) != c.offers || o.Clock == 0 {
+			t.Errorf("%s: got %+v (%v), want %d jobs", name, o, err, c.offers)
 		}
 	}
 }

@@ -29,7 +29,7 @@ type nodes struct {
 
 type target struct {
 	cluster.Node
-	names    []string // of the jobs that it declares; nil if it does not answer
+	names    []string // of the jobs that it offers; nil if it does not answer
 	clock    reading
 	attempts int
 }
@@ -77,7 +77,7 @@ func (all *nodes) place(j config.Job, active cluster.Node) (*target, error) {
 	}
 	name := jobs.Place(j.Where, active.Name, able)
 	if name == "" || j.Where != jobs.OnActive && !all.asked {
-		return nil, errors.New("no reachable runner declares this job")
+		return nil, errors.New("no reachable runner offers this job")
 	}
 	r := all.get(name)
 	if name != active.Name {

@@ -163,7 +163,7 @@ const (
 )
 
 // Place returns the node for a new attempt, or "" if the job must wait. runners holds those that
-// answer and declare the job, with the number of their attempts.
+// answer and offer the job, with the number of their attempts.
 func Place(w Where, active string, runners map[string]int) string {
 	switch {
 	case w != OnActive && len(runners) > 0:

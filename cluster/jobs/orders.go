@@ -101,7 +101,7 @@ func (p Progress) Check() error {
 // Offer is what a runner says about itself.
 type Offer struct {
 	Clock time.Duration `json:"clock"` // its time since boot
-	Names []string      `json:"names"` // of the jobs that it declares
+	Names []string      `json:"names"` // of the jobs that it declares and can run
 }
 
 // Request asks for a new job.
