@@ -23,14 +23,15 @@ ExecStop=-+/bin/sh -c '[ "$$(systemctl is-system-running)" != stopping ] || exec
 
 // PermitFolders lets file-sync write to the folders of understudy.yaml from its next start on. Its
 // unit makes everything else read-only. At a shutdown it makes file-sync outlast the application,
-// and the folders' mounts outlast file-sync. PermitFolders is idempotent. It reports whether
-// file-sync needs a restart.
+// and the folders' mounts outlast file-sync. At a boot it makes handler-runner wait for those
+// mounts, or they would hide what the application has written by then. PermitFolders is idempotent.
+// It reports whether file-sync needs a restart.
 func PermitFolders(ctx context.Context, h *node.Host) (restart bool, err error) {
 	if h.Config.Services.IsDevMode() || !h.Record.Node.Kind.RunsApplication() {
 		return false, nil
 	}
-	text := "# Written by understudy from understudy.yaml; changes are lost.\n[Unit]\n" + afterMounts(h.Config.Files) +
-		"[Service]\n" + openFolders(h.Config.Files)
+	order := "# Written by understudy from understudy.yaml; changes are lost.\n[Unit]\n" + afterMounts(h.Config.Files)
+	text := order + "[Service]\n" + openFolders(h.Config.Files)
 	var units string
 	for _, unit := range h.Config.Services.Units() {
 		if unit = cluster.UnitName(unit); strings.HasSuffix(unit, ".service") { // a socket stops after file-sync
@@ -40,12 +41,15 @@ func PermitFolders(ctx context.Context, h *node.Host) (restart bool, err error) 
 	if units != "" {
 		text += stopApplicationFirst + units + "\n"
 	}
-	file := foldersDropIn(h)
-	old, _ := os.ReadFile(file)
-	if string(old) == text {
+	oldOrder, _ := os.ReadFile(mountsDropIn(h))
+	old, _ := os.ReadFile(foldersDropIn(h))
+	if string(oldOrder) == order && string(old) == text {
 		return false, nil
 	}
-	if err := statefile.Install(file, []byte(text), 0o644); err != nil {
+	if err := statefile.Install(mountsDropIn(h), []byte(order), 0o644); err != nil {
+		return false, err
+	}
+	if err := statefile.Install(foldersDropIn(h), []byte(text), 0o644); err != nil {
 		return false, err
 	}
 	return sandboxOf(string(old)) != sandboxOf(text), h.Units().Reload(ctx)
@@ -58,8 +62,8 @@ func sandboxOf(dropIn string) string {
 	return sandbox
 }
 
-// afterMounts returns the settings that keep the folders mounted until file-sync has sent its last
-// files. They only order: with RequiresMountsFor=, one missing disk would stop all folders.
+// afterMounts returns the settings that start a unit after the folders' mounts, and stop it before
+// them. They only order: with RequiresMountsFor=, one missing disk would stop all folders.
 func afterMounts(folders []config.Folder) (text string) {
 	for _, f := range folders {
 		text += "After=" + strings.Join(services.MountUnits(f.Path), " ") + "\n"
@@ -92,4 +96,8 @@ func openFolders(folders []config.Folder) (text string) {
 
 func foldersDropIn(h *node.Host) string {
 	return filepath.Join(h.Layout.Units, "understudy-file-sync.service.d", "understudy.conf")
+}
+
+func mountsDropIn(h *node.Host) string {
+	return filepath.Join(h.Layout.Units, "understudy-handler-runner.service.d", "understudy.conf")
 }

@@ -58,9 +58,9 @@ func RenewPostgresDropIn(ctx context.Context, h *node.Host) (renewed bool, err e
 	return true, h.Units().Reload(ctx)
 }
 
-// uninstallDropIns removes the drop-ins of PostgreSQL and file-sync. That of config-helper stays.
+// uninstallDropIns removes understudy's drop-ins, except that of config-helper.
 func uninstallDropIns(h *node.Host) error {
-	return removeDropIns(h.FormerPostgresDropIn(), h.PostgresDropIn(), foldersDropIn(h))
+	return removeDropIns(h.FormerPostgresDropIn(), h.PostgresDropIn(), foldersDropIn(h), mountsDropIn(h))
 }
 
 func removeDropIns(files ...string) error {

@@ -20,7 +20,10 @@ func TestAccidents(t *testing.T) {
 	_, err := h.Install(t.Context())
 	must(t, err)
 	w, stop := h.startClient()
-	for _, accident := range []func(){h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.stopSlowWorker, h.handOverBesideSlowStop, h.replacePostgres, h.restartWithTypo, h.deleteConsulData} {
+	for _, accident := range []func(){
+		h.revertActiveHost, h.mountWrongDisk, h.mountLate, h.shutDownWhileSaving, h.stopSlowWorker,
+		h.handOverBesideSlowStop, h.replacePostgres, h.restartWithTypo, h.deleteConsulData,
+	} {
 		began := time.Now()
 		accident()
 		h.logf("%s is active after an accident of %.0f s", h.healthy().Active, time.Since(began).Seconds())
@@ -64,6 +67,42 @@ sudo mount --types tmpfs tmpfs %[1]s`, folder))
 			h.t.Errorf("the upload on %s is %q", name, got)
 		}
 	}
+}
+
+// mountLate boots a host whose folder's disk is slow to appear, and does not delay the boot. The
+// application must wait for it, or the disk would hide what it has written meanwhile.
+func (h *testCluster) mountLate() {
+	const mount = "var-lib-notes-files.mount"
+	standby := h.healthy().Standbys()[0]
+	h.script(standby, `cd /etc/systemd/system
+sudo tee slow-disk.service <<'END'
+[Service]
+Type=oneshot
+ExecStart=/bin/sleep 20
+END
+sudo tee `+mount+` <<'END'
+[Unit]
+DefaultDependencies=no
+Wants=slow-disk.service
+After=slow-disk.service
+[Mount]
+What=/var/lib/notes/files
+Where=/var/lib/notes/files
+Options=bind
+[Install]
+WantedBy=multi-user.target
+END
+sudo systemctl enable `+mount)
+	must(h.t, h.ByName[standby].PowerOff(h.t.Context()))
+	must(h.t, h.Boot(h.t.Context(), standby))
+	h.waitForOutput(standby, "findmnt /var/lib/notes/files || true", "TARGET")
+	h.healthy()
+	h.script(standby, `at() { systemctl show --value --property "$1TimestampMonotonic" $2; }
+mounted=$(at ActiveEnter `+mount+`) started=$(at InactiveExit notes-web)
+echo "mounted after $mounted µs, started after $started µs"
+test $started -gt $mounted
+sudo systemctl disable `+mount+`
+sudo rm /etc/systemd/system/`+mount+` /etc/systemd/system/slow-disk.service`)
 }
 
 // shutDownWhileSaving shuts the active host down while its application needs a few seconds to save
