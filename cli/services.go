@@ -163,7 +163,8 @@ func (m *member) waitForApplication(ctx context.Context, p *progress, target clu
 	}
 	return p.run("wait until the application has started on "+target.Name, func() error {
 		if err := wait.Until(ctx, 200*time.Millisecond, loaded); err != nil {
-			return fmt.Errorf("%w: %s", err, cluster.OneLine(cluster.AppChecks{last}.Problem()))
+			return fmt.Errorf("%w: %s\nAllow more time with --timeout",
+				err, cluster.OneLine(cluster.AppChecks{last}.Problem()))
 		}
 		return nil
 	})
