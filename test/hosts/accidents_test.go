@@ -78,7 +78,9 @@ func (h *testCluster) mountLate() {
 sudo tee slow-disk.service <<'END'
 [Service]
 Type=oneshot
-ExecStart=/bin/sleep 20
+ExecStart=/bin/sleep 15
+ExecStart=-/usr/bin/understudy doctor
+StandardOutput=file:/run/doctor
 END
 sudo tee `+mount+` <<'END'
 [Unit]
@@ -95,12 +97,12 @@ END
 sudo systemctl enable `+mount)
 	must(h.t, h.ByName[standby].PowerOff(h.t.Context()))
 	must(h.t, h.Boot(h.t.Context(), standby))
-	h.waitForOutput(standby, "findmnt /var/lib/notes/files || true", "TARGET")
 	h.healthy()
 	h.script(standby, `at() { systemctl show --value --property "$1TimestampMonotonic" $2; }
 mounted=$(at ActiveEnter `+mount+`) started=$(at InactiveExit notes-web)
 echo "mounted after $mounted µs, started after $started µs"
 test $started -gt $mounted
+sudo grep 'handler-runner.*may wait for a disk' /run/doctor
 sudo systemctl disable `+mount+`
 sudo rm /etc/systemd/system/`+mount+` /etc/systemd/system/slow-disk.service`)
 }
