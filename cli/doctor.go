@@ -233,8 +233,8 @@ func checkDaemons(ctx context.Context, h *node.Host) error {
 		switch s, err := units.State(ctx, unit); {
 		case err != nil:
 			problems = append(problems, err)
-		case s.Active != cluster.Yes && s.Queued:
-			problems = append(problems, fmt.Errorf("%s is starting or stopping, and may wait for a disk; "+
+		case s.Queued && s.Sub == services.SubDead:
+			problems = append(problems, fmt.Errorf("%s waits for another unit, such as a mount; "+
 				"see 'systemctl list-jobs'", unit))
 		case s.Active != cluster.Yes:
 			problems = append(problems, fmt.Errorf("%s does not run; see 'journalctl -u %[1]s', then 'systemctl enable --now %[1]s'", unit))

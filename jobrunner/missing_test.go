@@ -45,7 +45,7 @@ func TestANodeReportsWhatItsJobsLack(t *testing.T) {
 }
 
 // A job there would read old files, and could succeed.
-func TestARunnerThatGetsNoNewFilesOffersNoJobs(t *testing.T) {
+func TestARunnerWhoseFileSyncFailsOffersNoJobs(t *testing.T) {
 	me, err := user.Current()
 	must(t, err)
 	folders := []config.Folder{{Path: "/srv/files"}}

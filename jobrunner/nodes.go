@@ -77,7 +77,7 @@ func (all *nodes) place(j config.Job, active cluster.Node) (*target, error) {
 	}
 	name := jobs.Place(j.Where, active.Name, able)
 	if name == "" || j.Where != jobs.OnActive && !all.asked {
-		return nil, errors.New("no reachable runner offers this job")
+		return nil, errors.New("no reachable runner declares this job and has a working file-sync")
 	}
 	r := all.get(name)
 	if name != active.Name {

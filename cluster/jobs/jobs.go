@@ -159,7 +159,7 @@ type Where string
 const (
 	OnActive Where = "active"
 	OnRunner Where = "runner"
-	OnAny    Where = "any" // a runner if one answers, otherwise the active node
+	OnAny    Where = "any" // a runner if one offers it, otherwise the active node
 )
 
 // Place returns the node for a new attempt, or "" if the job must wait. runners holds those that

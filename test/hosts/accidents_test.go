@@ -21,8 +21,9 @@ func TestAccidents(t *testing.T) {
 	must(t, err)
 	w, stop := h.startClient()
 	for _, accident := range []func(){
-		h.revertActiveHost, h.mountWrongDisk, h.mountLate, h.shutDownWhileSaving, h.stopSlowWorker,
+		h.revertActiveHost, h.mountWrongDisk, h.shutDownWhileSaving, h.stopSlowWorker,
 		h.handOverBesideSlowStop, h.replacePostgres, h.restartWithTypo, h.deleteConsulData,
+		h.mountLate, // the last, because its mount stays
 	} {
 		began := time.Now()
 		accident()
@@ -102,9 +103,7 @@ sudo systemctl enable `+mount)
 mounted=$(at ActiveEnter `+mount+`) started=$(at InactiveExit notes-web)
 echo "mounted after $mounted µs, started after $started µs"
 test $started -gt $mounted
-sudo grep 'handler-runner.*may wait for a disk' /run/doctor
-sudo systemctl disable `+mount+`
-sudo rm /etc/systemd/system/`+mount+` /etc/systemd/system/slow-disk.service`)
+sudo grep 'handler-runner.*waits for another unit' /run/doctor`)
 }
 
 // shutDownWhileSaving shuts the active host down while its application needs a few seconds to save
