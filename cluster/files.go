@@ -73,6 +73,12 @@ func (r FilesReport) StaleReason(hasFolders bool) string {
 	return ""
 }
 
+// AllowsJobs reports whether a runner with this report may take new jobs. If its file-sync fails,
+// they would read old files.
+func (r FilesReport) AllowsJobs(hasFolders bool) bool {
+	return !r.Broken && r.StaleReason(hasFolders) == ""
+}
+
 // ForElection returns what an election compares. A node that cannot tell what it lacks ranks last.
 // A node with a problem ranks after those that know what they lack, unless it is complete.
 func (r FilesReport) ForElection() (complete Tri, lacks int) {

@@ -76,15 +76,15 @@ func (r *Runner) Attempt(ctx context.Context, o jobs.Order) (jobs.Reply, error) 
 	return r.local.Attempt(ctx, o)
 }
 
-// Offer implements api.Jobs. A node whose file-sync fails offers no job. It would read old files.
+// Offer implements api.Jobs.
 func (r *Runner) Offer() (o jobs.Offer, err error) {
 	files, err := r.host.Files()
 	if err != nil {
-		files = cluster.FilesReport{}
+		files = cluster.FilesReport{} // file-sync does not run
 	}
-	syncs := !files.Broken && files.StaleReason(len(r.host.Config.Files) > 0) == ""
+	allowed := files.AllowsJobs(len(r.host.Config.Files) > 0)
 	for _, j := range r.host.Config.Jobs {
-		if _, err := user.Lookup(j.User); err == nil && syncs {
+		if _, err := user.Lookup(j.User); err == nil && allowed {
 			o.Names = append(o.Names, j.Name)
 		}
 	}
