@@ -26,7 +26,7 @@ func (s Partition) FencingToken() FencingToken {
 // eligible. Without that WAL, no node could win the election.
 type WALOffer struct {
 	FencingToken FencingToken `json:"fencing_token"`
-	Origins      []Origin     `json:"origins,omitempty"` // of the source's WAL
+	Origins      Origins      `json:"origins,omitempty"` // of the source's WAL
 }
 
 // CatchUpToken returns the token of a catch-up source that has promised epoch e. It is valid only

@@ -92,16 +92,9 @@ type Leader struct {
 	Ready       bool         `json:"ready"` // open to clients
 	Timeline    wal.Timeline `json:"timeline"`
 	HandingOver bool         `json:"handing_over,omitempty"` // the node runs the next election itself
-	Origins     []Origin     `json:"origins,omitempty"`      // oldest first; the last is its own
+	Origins     Origins      `json:"origins,omitempty"`      // oldest first; the last is its own
 	Held        bool         `json:"-"`                      // a session holds the lock
 	Session     string       `json:"-"`                      // the Consul session that holds the lock
-}
-
-// Origin records which epoch's promotion created a timeline. It reveals timeline collisions: two
-// promotions that do not know of each other may use the same number.
-type Origin struct {
-	Timeline wal.Timeline `json:"timeline"`
-	Epoch    Epoch        `json:"epoch"`
 }
 
 // HasPromoted reports whether the node with the lock has promoted and published its timeline, so

@@ -2,7 +2,6 @@ package handlerrunner
 
 import (
 	"context"
-	"slices"
 	"sync"
 
 	"github.com/understudy-ha/understudy/cluster"
@@ -66,7 +65,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 		return cluster.Unknown
 	}
 	// A directory that was rebuilt from a former active node may wait for WAL that nobody has.
-	if o.Rebuilt == cluster.Yes && db.Running != cluster.Yes && ownOrigins.mayCollide(active) {
+	if o.Rebuilt == cluster.Yes && db.Running != cluster.Yes && ownOrigins.MayCollide(active) {
 		return cluster.Yes
 	}
 	if o.State == cluster.Standby && db.Running != cluster.Yes && db.Position.LSN == 0 {
@@ -80,7 +79,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 	own := state.wasMinorityPrimary(a.Node) && db.Position.Timeline != state.Minority.Fork.Timeline
 	lost := own && (state.MinorityLost || db.Position.Timeline == active.Timeline)
 	undone := o.View.IsUndone(db.Position.Timeline) && !o.View.IsUndone(active.Timeline)
-	if lost || undone || ownOrigins.collide(active, db.Position.Timeline) {
+	if lost || undone || ownOrigins.Collide(active, db.Position.Timeline) {
 		return cluster.Yes
 	}
 	if db.Streaming && db.Upstream == o.View.Nodes[active.Node].Address {
@@ -110,7 +109,7 @@ func (a *ancestry) hasDiverged(ctx context.Context, o cluster.Observation, db cl
 // The caller holds changing.
 func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool, error) {
 	active, own, db := v.Leader, a.state.get().originsAgainst(v.Leader), a.db.cached()
-	otherPromotion := len(own) > 0 && own[len(own)-1].Epoch != active.Epoch
+	otherPromotion := len(own) > 0 && own.Last().Epoch != active.Epoch
 	if !otherPromotion && db.Streaming && db.Upstream == v.Nodes[active.Node].Address {
 		return true, nil
 	}
@@ -118,7 +117,7 @@ func (a *ancestry) isAncestorOfActive(ctx context.Context, v cluster.View) (bool
 	if err != nil {
 		return false, err
 	}
-	if otherPromotion && own.collide(active, at.Timeline) {
+	if otherPromotion && own.Collide(active, at.Timeline) {
 		return false, nil
 	}
 	history, err := a.Postgres.History(ctx, at.Timeline)
@@ -143,10 +142,10 @@ func admitsUnknownPositions(v cluster.View) bool {
 
 // forkPoint returns where WAL that ends at p left the active node's history. A colliding timeline
 // left it at its start.
-func (t activeTimeline) forkPoint(active cluster.Leader, own origins, history wal.History, p wal.Position) wal.LSN {
+func (t activeTimeline) forkPoint(active cluster.Leader, own cluster.Origins, history wal.History, p wal.Position) wal.LSN {
 	fork := t.history.Fork(t.timeline, history, p).LSN
-	for _, origin := range own.upTo(p.Timeline) {
-		if origin.Epoch < active.Epoch && !slices.Contains(active.Origins, origin) {
+	for _, origin := range own.UpTo(p.Timeline) {
+		if origin.IsUnknownTo(active) {
 			fork = min(fork, history.Start(origin.Timeline))
 		}
 	}

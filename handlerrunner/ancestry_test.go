@@ -2,38 +2,12 @@ package handlerrunner
 
 import (
 	"context"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
 )
-
-// A timeline's number does not identify it. The epoch that created it does.
-func TestTimelineCollisions(t *testing.T) {
-	first, second, third := cluster.Origin{Timeline: 2, Epoch: 1}, cluster.Origin{Timeline: 3, Epoch: 2}, cluster.Origin{Timeline: 3, Epoch: 3}
-	for name, c := range map[string]struct {
-		own    []cluster.Origin
-		tl     wal.Timeline
-		active []cluster.Origin
-		want   bool
-	}{
-		"no aborted promotion":                     {nil, 3, []cluster.Origin{third}, false},
-		"the same origin":                          {[]cluster.Origin{first}, 2, []cluster.Origin{first, third}, false},
-		"an origin that the active node lacks":     {[]cluster.Origin{first, second}, 3, []cluster.Origin{first, third}, true},
-		"followed, but no WAL was received":        {[]cluster.Origin{first, second}, 2, []cluster.Origin{first, third}, false},
-		"an older one, far behind the active node": {[]cluster.Origin{{Timeline: 2, Epoch: 2}}, 2, []cluster.Origin{first, third}, true},
-	} {
-		if got := origins(c.own).collide(cluster.Leader{Epoch: 3, Origins: c.active}, c.tl); got != c.want {
-			t.Errorf("%s: collide %v, want %v", name, got, c.want)
-		}
-	}
-	// A node that followed a promotion, and has none of its WAL, does not claim that timeline.
-	if on := (origins{first, second}).upTo(2); !slices.Equal(on, []cluster.Origin{first}) {
-		t.Errorf("on %v, want %v alone", on, first)
-	}
-}
 
 // A rebuilt data directory needs the WAL of a promotion that the active node does not know. It is
 // rebuilt again.

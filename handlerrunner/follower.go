@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
-	"github.com/understudy-ha/understudy/cluster/wal"
 )
 
 const (
@@ -97,7 +96,7 @@ func (f *follower) prepare(ctx context.Context, o cluster.Observation) (bool, er
 		return false, nil
 	}
 	if o.Running != cluster.Yes {
-		if state.originsAgainst(active).mayCollide(active) || len(state.Opened) > 0 && !o.AwaitsWAL || !admitsUnknownPositions(o.View) {
+		if state.originsAgainst(active).MayCollide(active) || len(state.Opened) > 0 && !o.AwaitsWAL || !admitsUnknownPositions(o.View) {
 			return false, nil
 		}
 	} else if ancestor, err := f.ancestry.isAncestorOfActive(ctx, o.View); err != nil || !ancestor {
@@ -131,5 +130,5 @@ func (f *follower) lacksWAL(now time.Time, o cluster.Observation, db cluster.Dat
 // missedPromotion reports whether this node was rebuilt before the current promotion, which waits
 // for standbys. The node cannot connect to it, and the promotion ends before inconsistentAfter.
 func (f *follower) missedPromotion(l cluster.Leader) bool {
-	return l.AwaitsStandbys() && f.state.get().Origins.epochOf(^wal.Timeline(0)) < l.Epoch
+	return l.AwaitsStandbys() && f.state.get().Origins.Last().Epoch < l.Epoch
 }

@@ -68,7 +68,7 @@ func (h *healer) sendClaim(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	own := election.Answer{Node: h.Node, Position: at, History: history, PromotedIn: state.Origins.epochOf(at.Timeline), Partition: state.Minority}
+	own := election.Answer{Node: h.Node, Position: at, History: history, PromotedIn: state.Origins.UpTo(at.Timeline).Last().Epoch, Partition: state.Minority}
 	own.NotReady = h.eligibility.notReadyReason()
 	if err := h.Locks.CheckHealth(ctx); own.NotReady == "" && errors.Is(err, cluster.ErrCheckFailing) {
 		own.NotReady = err.Error() // it could not take the lock

@@ -150,7 +150,7 @@ func (m *minority) describe(ctx context.Context, a election.Answer) (election.An
 	if state.servesMinority() {
 		a.Position = db.Position
 	}
-	a.Origins = state.Origins.upTo(a.Position.Timeline)
+	a.Origins = state.Origins.UpTo(a.Position.Timeline)
 	m.mu.Lock()
 	a.Serving = state.servesMinority() || m.candidate || m.elected == cluster.Yes
 	m.mu.Unlock()
@@ -271,7 +271,7 @@ func (m *minority) collect(ctx context.Context, view cluster.View) (answers []el
 // follow makes this node a standby of the minority's primary, if its WAL allows that. Nothing is
 // rewound during a partition.
 func (m *minority) follow(ctx context.Context, view cluster.View, primary, own election.Answer) error {
-	own.Origins = m.state.get().Origins.upTo(own.Position.Timeline)
+	own.Origins = m.state.get().Origins.UpTo(own.Position.Timeline)
 	if m.streamsOrConnects(m.db.cached()) {
 		return m.state.exclusively(func() error { return m.state.copyServed(primary.Partition) })
 	}
@@ -301,7 +301,7 @@ func (m *minority) follow(ctx context.Context, view cluster.View, primary, own e
 // the other node may be further on that.
 func canFollow(primary, own election.Answer) bool {
 	ahead := own.Position.Timeline == primary.Position.Timeline && own.Position.LSN > primary.Position.LSN
-	sameOrigins := slices.Equal(own.Origins, origins(primary.Origins).upTo(own.Position.Timeline))
+	sameOrigins := slices.Equal(own.Origins, primary.Origins.UpTo(own.Position.Timeline))
 	return primary.Serving && primary.Partition != nil && !ahead && sameOrigins &&
 		primary.History.IsAncestor(primary.Position.Timeline, own.Position, own.History)
 }

@@ -118,7 +118,7 @@ func (p *promoter) open(ctx context.Context, view cluster.View) error {
 	epoch, tl := view.Elected.Epoch, p.db.cached().Position.Timeline
 	skip := timelinesToSkip(tl, view.Elected.MaxTimeline)
 	origin := cluster.Origin{Timeline: tl + wal.Timeline(skip) + 1, Epoch: epoch}
-	value := cluster.Leader{Node: p.Node, Epoch: epoch, Origins: append(p.state.get().Origins.upTo(tl), origin)}
+	value := cluster.Leader{Node: p.Node, Epoch: epoch, Origins: append(p.state.get().Origins.UpTo(tl), origin)}
 	want := quorum.Initial(view, p.otherManagers(view))
 	lease, start, err := p.endRecovery(ctx, view, value, want, skip)
 	if errors.Is(err, cluster.ErrDamagedWAL) {

@@ -176,7 +176,7 @@ func (r *rejoiner) giveUpWrites(ctx context.Context, v cluster.View, state nodeS
 // describe compares the WAL of this node, which ends at end, with the active node's history.
 func (r *rejoiner) describe(ctx context.Context, v cluster.View, state nodeState, end wal.Position) cluster.Rebuild {
 	own := state.originsAgainst(v.Leader)
-	d := cluster.Rebuild{Collides: own.collide(v.Leader, end.Timeline), Undone: v.IsUndone(end.Timeline), Created: state.created()}
+	d := cluster.Rebuild{Collides: own.Collide(v.Leader, end.Timeline), Undone: v.IsUndone(end.Timeline), Created: state.created()}
 	history, err := r.Postgres.History(ctx, end.Timeline)
 	if err != nil || end.LSN == 0 {
 		return d
@@ -294,7 +294,7 @@ func (r *rejoiner) recordRebuilt(ctx context.Context, source cluster.Leader) err
 	r.db.setFollowedEpoch(0)
 	err := r.state.update(func(n *nodeState) {
 		n.Minority, n.MinorityLost, n.Opened, n.Origins, n.Rebuilt = nil, false, nil, nil, true
-		n.Unreplayable, n.DroppedOrigin = wal.Position{}, lastOrigin(source)
+		n.Unreplayable, n.DroppedOrigin = wal.Position{}, source.Origins.Last()
 		if !source.Ready { // see allowRejoins in promoter.open
 			n.Origins, n.DroppedOrigin = slices.Clone(source.Origins), cluster.Origin{}
 		}

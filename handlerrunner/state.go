@@ -32,7 +32,7 @@ type savedState struct {
 	// first. That node could make a timeline with the same number, and PostgreSQL cannot tell the
 	// two apart. An origin is recorded before its first WAL, and dropped when its node has opened
 	// to clients: k standbys have the timeline then, so every election sees it.
-	Origins origins `json:"origins,omitempty"`
+	Origins cluster.Origins `json:"origins,omitempty"`
 	// DroppedOrigin is the last origin that was dropped; see originsAgainst.
 	DroppedOrigin cluster.Origin `json:"dropped_origin,omitzero"`
 	// Opened are the timelines on which this node accepted writes as the active node, since its
@@ -98,56 +98,14 @@ func (s savedState) undecidedMinority(node string) *cluster.Partition {
 // maxTimelines bounds Origins and Opened. In sync_mode async no origin is ever dropped.
 const maxTimelines = 16
 
-// origins lists promotions, oldest first.
-type origins []cluster.Origin
-
 // originsAgainst returns the origins to compare with those of an active node. A dropped one counts
 // again if that node's WAL comes from an earlier promotion, and lacks this one. The earlier one was
 // aborted then, and only a change to sync_mode async lets such a node win.
-func (s savedState) originsAgainst(active cluster.Leader) origins {
-	if !origins(active.Origins).skips(s.DroppedOrigin) {
+func (s savedState) originsAgainst(active cluster.Leader) cluster.Origins {
+	if !active.Origins.Skips(s.DroppedOrigin) {
 		return s.Origins
 	}
-	return append(origins{s.DroppedOrigin}, s.Origins...)
-}
-
-// skips reports whether the list begins before a promotion, and lacks it.
-func (o origins) skips(origin cluster.Origin) bool {
-	return len(o) > 0 && o[0].Epoch < origin.Epoch && !slices.Contains(o, origin)
-}
-
-// upTo returns the promotions that WAL on timeline tl contains.
-func (o origins) upTo(tl wal.Timeline) (found origins) {
-	for _, origin := range o {
-		if origin.Timeline <= tl {
-			found = append(found, origin)
-		}
-	}
-	return found
-}
-
-// epochOf returns the epoch of the last promotion that WAL on timeline tl contains, or zero.
-func (o origins) epochOf(tl wal.Timeline) (epoch cluster.Epoch) {
-	for _, origin := range o.upTo(tl) {
-		epoch = origin.Epoch
-	}
-	return epoch
-}
-
-// collide reports whether WAL on timeline tl comes from a promotion that the active node does not
-// know. The active node may then have another timeline with the same number.
-func (o origins) collide(active cluster.Leader, tl wal.Timeline) bool {
-	own := o.upTo(tl)
-	if len(own) == 0 {
-		return false
-	}
-	last := own[len(own)-1]
-	return last.Epoch < active.Epoch && !slices.Contains(active.Origins, last)
-}
-
-// mayCollide is collide for a data directory whose timeline is unknown.
-func (o origins) mayCollide(active cluster.Leader) bool {
-	return o.collide(active, ^wal.Timeline(0))
+	return append(cluster.Origins{s.DroppedOrigin}, s.Origins...)
 }
 
 // nodeState is the saved state, and what belongs to it only in memory.
@@ -274,17 +232,17 @@ func (s *stateStore) applyView(v cluster.View) {
 		_ = s.update(func(n *nodeState) { n.Paused = paused })
 		s.log.Info("pause", "paused", paused)
 	}
-	if n := len(now.Origins); n > 0 && now.Origins[n-1].Epoch == active.Epoch && active.Ready && v.SyncMode() != cluster.Async {
+	if len(now.Origins) > 0 && now.Origins.Last().Epoch == active.Epoch && active.Ready && v.SyncMode() != cluster.Async {
 		_ = s.dropOrigins(active) // a failure costs a clone at worst
 	}
 }
 
 // recordOrigins saves promotions before their first WAL is written or received. The list must
 // include those that this node's WAL contains already. The caller holds changing.
-func (s *stateStore) recordOrigins(o origins) error {
+func (s *stateStore) recordOrigins(o cluster.Origins) error {
 	return s.update(func(n *nodeState) {
 		n.Origins = slices.Clone(o[max(0, len(o)-maxTimelines):])
-		if o.skips(n.DroppedOrigin) { // this node has followed it, but got none of its WAL
+		if o.Skips(n.DroppedOrigin) { // this node has followed it, but got none of its WAL
 			n.DroppedOrigin = cluster.Origin{}
 		}
 	})
@@ -293,7 +251,7 @@ func (s *stateStore) recordOrigins(o origins) error {
 // dropOrigins drops all origins for an active node that has opened. It fails only if some remain,
 // so a standby that cannot save its state still follows. The caller holds changing.
 func (s *stateStore) dropOrigins(active cluster.Leader) error {
-	now, last := s.get(), lastOrigin(active)
+	now, last := s.get(), active.Origins.Last()
 	if len(now.Origins) == 0 && now.DroppedOrigin == last {
 		return nil
 	}
@@ -302,14 +260,6 @@ func (s *stateStore) dropOrigins(active cluster.Leader) error {
 		return nil
 	}
 	return err
-}
-
-// lastOrigin returns the promotion of an active node, or zero if it has none.
-func lastOrigin(active cluster.Leader) (last cluster.Origin) {
-	if n := len(active.Origins); n > 0 {
-		last = active.Origins[n-1]
-	}
-	return last
 }
 
 // recordOpened saves that clients are about to write on a timeline. The caller holds changing.

@@ -85,7 +85,7 @@ func (v *voter) detach(ctx context.Context, epoch cluster.Epoch, leaderIndex uin
 	if err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
-	a.Position, a.PromotedIn = at, state.Origins.epochOf(at.Timeline)
+	a.Position, a.PromotedIn = at, state.Origins.UpTo(at.Timeline).Last().Epoch
 	if a.History, err = v.Postgres.History(ctx, at.Timeline); err != nil {
 		return a, fmt.Errorf("detach for epoch %d: %w", promised, err)
 	}
@@ -133,5 +133,5 @@ func (v *voter) offerWAL(ctx context.Context, to string, epoch cluster.Epoch) (c
 	if err := v.Postgres.EnsureSlots(ctx, token, v.otherManagers(view)); err != nil {
 		return cluster.WALOffer{}, fmt.Errorf("offer WAL to %s: %w", to, err)
 	}
-	return cluster.WALOffer{FencingToken: token, Origins: state.Origins.upTo(db.Position.Timeline)}, nil
+	return cluster.WALOffer{FencingToken: token, Origins: state.Origins.UpTo(db.Position.Timeline)}, nil
 }

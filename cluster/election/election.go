@@ -49,9 +49,9 @@ type Answer struct {
 	Partition *cluster.Partition `json:"partition,omitempty"`  // set if its WAL comes from a minority
 	LastWrite *LastWrite         `json:"last_write,omitempty"` // read only after a partition; nil if unknown
 
-	Origins []cluster.Origin `json:"origins,omitempty"` // minority election: origins of all its timelines
-	Verdict cluster.Verdict  `json:"verdict,omitempty"` // minority election: its connectivity
-	Serving bool             `json:"serving,omitempty"` // it may serve a minority, so Position is not final
+	Origins cluster.Origins `json:"origins,omitempty"` // minority election: origins of all its timelines
+	Verdict cluster.Verdict `json:"verdict,omitempty"` // minority election: its connectivity
+	Serving bool            `json:"serving,omitempty"` // it may serve a minority, so Position is not final
 }
 
 // Ballot is the input of an election.
