@@ -78,11 +78,7 @@ func (r *Runner) Attempt(ctx context.Context, o jobs.Order) (jobs.Reply, error) 
 
 // Offer implements api.Jobs.
 func (r *Runner) Offer() (o jobs.Offer, err error) {
-	files, err := r.host.Files()
-	if err != nil {
-		files = cluster.FilesReport{} // file-sync does not run
-	}
-	allowed := files.AllowsJobs(len(r.host.Config.Files) > 0)
+	allowed := r.host.FilesOrEmpty().AllowsJobs(len(r.host.Config.Files) > 0)
 	for _, j := range r.host.Config.Jobs {
 		if _, err := user.Lookup(j.User); err == nil && allowed {
 			o.Names = append(o.Names, j.Name)

@@ -219,7 +219,8 @@ func (h *Host) Verdict() cluster.VerdictReport {
 	return v
 }
 
-// Files returns the report of file-sync. It fails if the report is old or its writer has ended.
+// Files returns the report of file-sync. If the report is old or its writer has ended, Files
+// returns it with an error.
 func (h *Host) Files() (cluster.FilesReport, error) {
 	f, err := statefile.Read[cluster.FilesReport](h.Layout.Files())
 	if err == nil && time.Since(f.At) > config.StaleAfter {
@@ -229,6 +230,14 @@ func (h *Host) Files() (cluster.FilesReport, error) {
 		err = errors.New("file-sync is not running")
 	}
 	return f, err
+}
+
+// FilesOrEmpty returns the report of file-sync, or an empty one if Files fails.
+func (h *Host) FilesOrEmpty() cluster.FilesReport {
+	if f, err := h.Files(); err == nil {
+		return f
+	}
+	return cluster.FilesReport{}
 }
 
 // Vitals returns the monitor's report on this host, or an empty one if the monitor does not run.

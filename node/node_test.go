@@ -19,5 +19,8 @@ func TestFilesRefusesAnOldReport(t *testing.T) {
 		if _, err := h.Files(); (err != nil) != refused {
 			t.Errorf("a report that is %s old: got %v", age, err)
 		}
+		if f := h.FilesOrEmpty(); f.At.IsZero() != refused {
+			t.Errorf("a report that is %s old: got %+v", age, f)
+		}
 	}
 }

@@ -90,15 +90,8 @@ func (a *adapters) options() handlerrunner.Options {
 		StateFile: a.host.Layout.Handler(), ViewFile: a.host.Layout.LastView(),
 		Store: store{a}, Locks: locks{a}, Postgres: postgres{a.pg, a}, Units: units{a.host.Units(), c.Postgres.Unit, c.Services.Leader},
 		Peers: a.peers, MinorityPeers: minorityPeers{a.peers}, Journal: a.journal,
-		Verdict: a.host.Verdict, Services: a.host.Services,
-		Storage: func() cluster.StorageReport { return a.current.Load().Storage() },
-		Files: func() cluster.FilesReport {
-			f, err := a.host.Files()
-			if err != nil {
-				return cluster.FilesReport{}
-			}
-			return f
-		},
+		Verdict: a.host.Verdict, Services: a.host.Services, Files: a.host.FilesOrEmpty,
+		Storage:      func() cluster.StorageReport { return a.current.Load().Storage() },
 		HasFolders:   len(c.Files) > 0,
 		Config:       a.config.Status,
 		Rules:        a.rulesReport,
@@ -122,11 +115,7 @@ func (a *adapters) waitForUploads(ctx context.Context, w cluster.FilesWait) erro
 	if err := a.waitFiles(ctx, w); err != nil {
 		return err
 	}
-	report, err := a.host.Files()
-	if err != nil {
-		report = cluster.FilesReport{} // only the markers are checked
-	}
-	return daemon.CheckFolders(a.host, report)
+	return daemon.CheckFolders(a.host, a.host.FilesOrEmpty()) // if empty, only the markers
 }
 
 // announcer returns what publishes this node's role in DNS.
