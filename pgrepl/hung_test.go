@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"os/exec"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -149,6 +150,33 @@ func TestHungSessionDoesNotBlockReplayForEver(t *testing.T) {
 		o := b.Monitor.Observe(ctx)
 		return o.Streaming() && o.Position.LSN >= at.LSN
 	})
+}
+
+// Such a standby may be the only one with the last commits, so elections need its answer.
+func TestHungReceiverDoesNotBlockDetachForEver(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a, b := newPair(t, "127.10.2.11", "127.10.2.12")
+	a.sql(t, "create table notes (n int)")
+	end := a.Monitor.Observe(ctx).Position.LSN
+	waitFor(t, "the standby has the table", func() bool { return b.Monitor.Observe(ctx).Replayed >= end })
+	receiver, err := strconv.Atoi(b.query(t, "select pid::text from pg_stat_wal_receiver"))
+	must(t, err)
+	must(t, syscall.Kill(receiver, syscall.SIGSTOP))
+	pgrepl.SetExitTimeout(b.Replication, 300*time.Millisecond)
+	waitFor(t, "the server is killed", func() bool {
+		brief, cancel := context.WithTimeout(ctx, 200*time.Millisecond) // as in an election
+		defer cancel()
+		if _, err := b.Replication.Detach(brief); err == nil {
+			t.Fatal("the position counts as final while the receiver is there")
+		}
+		return b.Data.ServerPID() == 0
+	})
+	b.Kill(t)
+	b.boot(t)
+	if at, err := b.Replication.Detach(ctx); err != nil || at.LSN < end {
+		t.Errorf("got %s, want at least %s: %v", at, end, err)
+	}
 }
 
 // A session that hangs without blocking replay is no reason to kill the server at a later conflict.

@@ -31,10 +31,13 @@ type Replication struct {
 
 	// terminated has the sessions that UnblockReplay found last, and when it first terminated each.
 	terminated atomic.Pointer[map[string]time.Time]
+	// exiting is the WAL receiver that Detach has terminated, until it has seen that one gone.
+	exiting atomic.Pointer[seenReceiver]
 }
 
-// defaultExitTimeout is how long a standby waits for a session to exit. Some ignore their
-// termination for any time, such as a dblink to a silent host. Only a kill of the server ends them.
+// defaultExitTimeout is how long a standby waits for a session or its WAL receiver to exit. Some
+// ignore their termination for any time, such as a dblink to a silent host. Only a kill of the
+// server ends them.
 const defaultExitTimeout = 10 * time.Second
 
 func timelineOf(hex string) wal.Timeline {
@@ -83,7 +86,7 @@ func (c *Config) setUpstream(d *dynamic, up Upstream) {
 //
 // The error wraps ErrNotRunning or ErrStarting if the server cannot report its position. It will
 // still receive no WAL once it is up. Detach itself stops a server that has a partial fork (see
-// partialfork.go). On a primary the error wraps ErrNotStandby.
+// partialfork.go), and kills one whose receiver hangs. On a primary the error wraps ErrNotStandby.
 func (r *Replication) Detach(ctx context.Context) (at wal.Position, err error) {
 	defer wrap(&err, "detach")
 	if err = r.settings.apply(ctx, detach); err == nil {
@@ -148,9 +151,10 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 			return false, err
 		case receiver != 0:
 			goneSince = time.Time{}
-			return false, r.data.terminate(receiver)
+			return false, r.endReceiver(ctx, receiver)
 		case goneSince.IsZero():
 			goneSince = time.Now()
+			r.exiting.Store(nil)
 		}
 		if !idle && time.Since(goneSince) < quietPeriod {
 			return false, nil
@@ -170,6 +174,20 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 		return wal.Position{}, err
 	}
 	return at, nil
+}
+
+// endReceiver terminates a WAL receiver. If that has outlived its termination by exitTimeout, it
+// kills the server, and the error wraps ErrNotRunning. The next server finds all WAL that the
+// receiver has confirmed. The time counts across calls, because an election waits only briefly.
+func (r *Replication) endReceiver(ctx context.Context, pid int) error {
+	switch seen := r.exiting.Load(); {
+	case seen == nil || seen.pid != pid:
+		r.exiting.Store(&seenReceiver{pid, time.Now()})
+	case time.Since(seen.since) > r.exitTimeout:
+		r.cfg.Logger.Warn("killing PostgreSQL, because its WAL receiver does not exit")
+		return cmp.Or(killServerIn(ctx, r.cfg.DataDir), fmt.Errorf("%w: it was killed, because its WAL receiver did not exit", ErrNotRunning))
+	}
+	return r.data.terminate(pid)
 }
 
 // Promote makes the standby a primary and waits for recovery to end. It terminates sessions that
