@@ -71,6 +71,7 @@ type ConfigStatus struct {
 	Pending  bool           `json:"pending,omitempty"` // the revision is not installed yet
 	Changed  bool           `json:"changed,omitempty"` // the files were changed on this node
 	Due      []string       `json:"due,omitempty"`     // units that still use the former files
+	Units    []string       `json:"units,omitempty"`   // all that this node reloads or restarts
 	Problem  string         `json:"problem,omitempty"`
 }
 

@@ -19,6 +19,8 @@ type Vitals struct {
 	ConfigProblem string `json:"config_problem,omitempty"`
 	// Folders are those that understudy.yaml lists now, as in FilesReport.
 	Folders map[string][]string `json:"folders,omitempty"`
+	// EtcPaths are the paths that config: lists now, each with the units to reload or restart.
+	EtcPaths map[string][]string `json:"etc_paths,omitempty"`
 	// StatusPort is the port of status.listen in understudy.yaml now, or 0 if that is unknown.
 	StatusPort int `json:"status_port,omitempty"`
 

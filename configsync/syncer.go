@@ -146,6 +146,7 @@ func (s *Syncer) step(ctx context.Context, r Round) bool {
 			is = was
 			is.Problem = err.Error()
 		}
+		is.Units = p.Units()
 		for _, unit := range is.Due {
 			is.Problem = cmp.Or(is.Problem, s.failed[unit].problem)
 		}

@@ -53,7 +53,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
 	v.last.Jobs, v.last.FullTempDirs = v.jobs(), v.fullTempDirs()
 	if v.conf != nil {
-		v.last.StatusPort = v.conf.StatusPort()
+		v.last.StatusPort, v.last.EtcPaths = v.conf.StatusPort(), etcPathsOf(*v.conf)
 	}
 	v.last.UnreadableKey, v.last.NoCAKey, v.last.RenewalStuck = v.unreadableKey(), v.lacksCAKey(), v.isRenewalStuck()
 	if report := v.backups.Load(); report != nil {
@@ -124,6 +124,15 @@ func (v *vitals) readConfig() (folders map[string][]string, problem string) {
 		return folders, err.Error()
 	}
 	return folders, missingFile(next)
+}
+
+// etcPathsOf returns the paths under config:, each with its units.
+func etcPathsOf(conf config.Config) map[string][]string {
+	paths := map[string][]string{}
+	for _, p := range conf.Etc {
+		paths[p.Path] = p.Units()
+	}
+	return paths
 }
 
 // missingFile says which file of h.Config would keep handler-runner from starting, or returns "".

@@ -105,14 +105,18 @@ func TestMissingFilesOfTheConfigurationAreReported(t *testing.T) {
 	}
 }
 
-func TestTheFoldersAreReadAgain(t *testing.T) {
+func TestTheFoldersAndPathsAreReadAgain(t *testing.T) {
 	v := vitals{host: &node.Host{Layout: config.Paths(t.TempDir())}}
-	file, text := v.host.Layout.Config, "files: [{path: /srv/new/, ignore: [app.lock]}]"
+	file, text := v.host.Layout.Config, "files: [{path: /srv/new/, ignore: [app.lock]}]\n"
+	text += "config: [{path: /etc/app/, restart: [web]}]"
 	if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
 		t.Fatal(err)
 	}
 	if got, problem := v.readConfig(); len(got) != 1 || strings.Join(got["/srv/new"], ",") != "app.lock" {
-		t.Errorf("got %q and the problem %q", got, problem)
+		t.Fatalf("got %q and the problem %q", got, problem)
+	}
+	if got := etcPathsOf(*v.conf); len(got) != 1 || strings.Join(got["/etc/app"], ",") != "web.service" {
+		t.Errorf("the paths under config: are %q", got)
 	}
 }
 

@@ -95,6 +95,7 @@ func Alarms(s Snapshot) []Alarm {
 		j.database(n)
 		j.application(n)
 		j.config(n)
+		j.etcPaths(n)
 		j.units(n)
 		j.leaderUnits(n)
 		j.unreadFolders(n)

@@ -107,6 +107,19 @@ var alarmCases = []struct {
 		a.Report.Files.Folders = map[string][]string{"/data": {}, "/new": {"*.lock"}}
 		b.Report.Files.Folders = map[string][]string{"/data": nil}
 	}},
+	{"warning config a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.EtcPaths = map[string][]string{"/etc/app": nil} }},
+	{"", func(_ *Snapshot, a, b *Node) { setEtcUnits(a, "web", "api"); setEtcUnits(b, "api", "web") }},
+	{"warning config b", func(_ *Snapshot, a, b *Node) { setEtcUnits(a, "web"); setEtcUnits(b) }},
+	{"warning config b", func(_ *Snapshot, a, b *Node) {
+		setEtcUnits(a, "web")
+		setEtcUnits(b, "web")
+		b.Report.Config[0].Units = nil
+	}},
+	{"", func(_ *Snapshot, a, b *Node) { // b has a former version
+		setEtcUnits(a, "web")
+		setEtcUnits(b)
+		b.Report.Vitals.EtcPaths = nil
+	}},
 	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.Disks = []cluster.Disk{{Free: 1 << 30, Size: 20 << 30}} }},
 	{"warning disk b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.FullTempDirs = []string{"/tmp"} }},
 	{"critical disk a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.StateLost = true }},
@@ -331,6 +344,12 @@ func TestRemedyForAFailedNode(t *testing.T) {
 	if got := Alarms(s); !slices.ContainsFunc(got, func(a Alarm) bool { return strings.Contains(a.Remedy, "A node's state is failed") }) {
 		t.Errorf("no alarm names the guide: %+v", got)
 	}
+}
+
+// setEtcUnits makes a node list one current path under config:, with the units.
+func setEtcUnits(n *Node, units ...string) {
+	n.Report.Vitals.EtcPaths = map[string][]string{"/etc/app": units}
+	n.Report.Config = []cluster.ConfigStatus{{Path: "/etc/app", Revision: cluster.ConfigRevision{ID: "1"}, Units: units}}
 }
 
 func setReadOnly(n *Node, value string) {
