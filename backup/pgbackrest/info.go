@@ -76,13 +76,16 @@ const (
 	statusOther       = 99
 )
 
+// undecryptable matches what a wrong key causes. A refused TLS certificate is a CryptoError too.
+var undecryptable = regexp.MustCompile(`\[(Crypto|Format)Error\] unable to load info file`)
+
 // Info lists the base backups.
 func (r *Repository) Info(ctx context.Context) (info Info, err error) {
 	out, err := r.run(ctx, command.Op{Label: "list the backups", Argv: []string{"info", "--output=json", giveUpSoon}})
 	if err != nil {
 		return info, err
 	}
-	if strings.Contains(out, "CryptoError") || strings.Contains(out, "FormatError") { // out may quote garbage, and be no JSON
+	if undecryptable.MatchString(out) { // out may quote garbage, and be no JSON
 		return info, backups.ErrWrongKey
 	}
 	var stanzas []stanzaInfo
