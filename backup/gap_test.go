@@ -79,6 +79,12 @@ func TestRestoreOfABaseBackupBeforeAGap(t *testing.T) {
 	scratch, _, err := p.RestoreDatabase(ctx, n.pg, filepath.Join(pgtest.Dir(t), "restored"), 1000, func(string) {})
 	must(t, err)
 	scratch.Close()
+
+	// A standby needs the end of the archive.
+	err = n.repo.RestoreStandby(ctx, n.pg, filepath.Join(pgtest.Dir(t), "standby"), func(string) {})
+	if text := errorText(err); !strings.Contains(text, "lacks WAL segment") || !strings.Contains(text, "without --from-backup") {
+		t.Errorf("a join: got %v, want a refusal that names the gap", err)
+	}
 }
 
 // The archiver notices a gap only when a backup waits for it. That backup follows the gap.

@@ -339,6 +339,10 @@ func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir 
 	if two, err := r.TwoHistories(ctx, p.Database); err != nil || two != "" {
 		return cmp.Or(err, errors.New(two+". Join without --from-backup"))
 	}
+	if p.gap != (backups.Gap{}) {
+		return fmt.Errorf("the archive lacks WAL segment %s. Run 'understudy backup create' on a member first, "+
+			"or join without --from-backup", p.gap.Missing.Name())
+	}
 	scratch, err := p.fetch(ctx, pg, dir, progress)
 	if err != nil {
 		return err
