@@ -98,6 +98,11 @@ func (d *dispatcher) schedule(ctx context.Context, j config.Job) error {
 			_ = wait.Sleep(ctx, time.Second)
 			continue
 		}
+		if skip && !next.After(time.Now()) { // commits may wait for a standby, and make the run too late
+			if err = d.queue.WaitForCommit(ctx); err != nil {
+				break
+			}
+		}
 		now := time.Now().Round(0)
 		passed, run := jobs.Due(times, last, now, skip)
 		if !passed {

@@ -74,6 +74,12 @@ func (q *Queue) HandledAt(ctx context.Context, name string) (at time.Time, err e
 	return at, err
 }
 
+// WaitForCommit returns when a commit has got through. That commit is no write for a heal.
+func (q *Queue) WaitForCommit(ctx context.Context) error {
+	_, err := q.pool.Exec(ctx, "select "+divergence.MarkSQL)
+	return err
+}
+
 // Advance marks a schedule as done up to a time. In the same transaction it enqueues the job, if
 // run is true and no such job is waiting already. Without a new job, it is no write for a heal.
 func (q *Queue) Advance(ctx context.Context, name string, to time.Time, run bool) error {
