@@ -205,7 +205,13 @@ func rotateCerts(c *urfave.Context) error {
 	}
 	defer m.close()
 	if c.Bool("ca") {
-		return m.replaceCA(ctx, c)
+		if err := m.replaceCA(ctx, c); err != nil {
+			return err
+		}
+		if err := m.removeForeignServices(ctx, c); err != nil {
+			return fmt.Errorf("a thief of the old key may have left entries in Consul's catalog: %w; repeat the command", err)
+		}
+		return nil
 	}
 	view, err := m.view(ctx)
 	if err != nil {
@@ -241,6 +247,16 @@ func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
 	say("A thief of the old key keeps open connections to Consul, and may have added members.")
 	say(seeStolenCA)
 	return nil
+}
+
+// removeForeignServices deletes what a holder of the old keys may have added to Consul's DNS.
+func (m *member) removeForeignServices(ctx context.Context, c *urfave.Context) error {
+	cleaned, err := m.reg.Store.RemoveForeignServices(ctx)
+	if len(cleaned) > 0 {
+		fmt.Fprintf(c.App.ErrWriter, "warning: Consul's catalog had foreign services or checks on %s; they are deleted now\n",
+			cluster.Plural(len(cleaned), "node"))
+	}
+	return err
 }
 
 // rotateGossip replaces the key of Consul's gossip on all members.

@@ -101,11 +101,7 @@ func removeServer(c *urfave.Context, m *member, name string) error {
 func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
 	err := m.replaceCA(ctx, c)
 	// Even after an error: a rotation needs all members, and DNS may be wrong until this is done.
-	cleaned, cleanErr := m.reg.Store.RemoveForeignServices(ctx)
-	if len(cleaned) > 0 {
-		fmt.Fprintf(c.App.ErrWriter, "warning: Consul's catalog had foreign services or checks on %s; they are deleted now\n",
-			cluster.Plural(len(cleaned), "node"))
-	}
+	cleanErr := m.removeForeignServices(ctx, c)
 	if err == nil {
 		err = m.replaceGossipKey(ctx, c)
 	}

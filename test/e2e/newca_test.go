@@ -42,6 +42,7 @@ func TestNewCA(t *testing.T) {
 	expect(t, g.command(t, "runner1", "certs", "rotate", "--ca"), 1, "is a runner", "run the command on a manager")
 	expect(t, g.command(t, "node1", "certs", "rotate", "--ca", "node2"), 2, "cannot be combined with NAME")
 
+	g.plantService(t, g.copyKeys(t, "runner1"), "node2")
 	open := g.keepOpen(t, "node1", old, ofPostgres)
 	var begun []certs.Info // by the first attempt
 	after := g.underWrites(t, func() {
@@ -51,7 +52,7 @@ func TestNewCA(t *testing.T) {
 		}
 		expect(t, g.command(t, "node1", "certs", "show"), 0, "(CA)", "(other CA)")
 		lines := []string{"another one follows", "The cluster has a new CA", "tokens are no longer valid",
-			`"If ca.key was stolen"`}
+			`"If ca.key was stolen"`, "foreign services or checks on 1 node;"}
 		for _, name := range all {
 			lines = append(lines, name+" trusts both CAs", name+" has a new certificate", name+" trusts the new CA alone")
 		}

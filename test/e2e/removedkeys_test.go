@@ -151,17 +151,21 @@ func (g *testCluster) removeLostHost(t *testing.T, lost string, others ...string
 	return keys
 }
 
+// plantService registers a service on another node, with the keys of a runner.
+func (g *testCluster) plantService(t *testing.T, k copiedKeys, on string) {
+	t.Helper()
+	planted := fmt.Sprintf(`{"Node": %q, "SkipNodeUpdate": true, "Service": {"ID": "planted", "Service": "runners"}}`, on)
+	consul := &portClients{g: g, target: g.node(t, k.name), port: "8500"}
+	must(t, consul.call(presenting(k.node), "PUT", "/v1/catalog/register?token="+k.tokens[registry.HolderHandlerRunner], planted))
+}
+
 // removeWithRotation removes a runner and replaces the keys. That also locks out a manager that was
 // removed earlier, and has been offline since.
 func (g *testCluster) removeWithRotation(t *testing.T, runner, by string, lost copiedKeys) {
 	t.Helper()
 	keys := g.copyKeys(t, runner)
 	expect(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", by), 2, "another manager")
-	planted := fmt.Sprintf(`{"Node": %q, "SkipNodeUpdate": true, "Service": {"ID": "planted", "Service": "runners"}}`, by)
-	consul := &portClients{g: g, target: g.node(t, runner), port: "8500"}
-	if err := consul.call(presenting(keys.node), "PUT", "/v1/catalog/register?token="+keys.tokens[registry.HolderHandlerRunner], planted); err != nil {
-		t.Fatal(err)
-	}
+	g.plantService(t, keys, by)
 	expect(t, g.cluster(t, by, "nodes", "remove", "--rotate-keys", runner), 0,
 		runner+" is no longer a member", "foreign services or checks on 1 node;", "a new CA and a new gossip key")
 	g.mustDev(t, "start", lost.name)
