@@ -53,6 +53,10 @@ var (
 	logLastCommit  = regexp.MustCompile(`last completed transaction was at log time (.*)`)
 	logFetchFailed = regexp.MustCompile(`could not restore file "\w+" from archive`)
 	logRedoDone    = regexp.MustCompile(`redo done at (\w+/\w+)`)
+
+	// With hot_standby, replay pauses at a limit that is too low, as if it had reached its target.
+	// Without, it fails only when it needs room for a prepared transaction.
+	logLowLimit = regexp.MustCompile(`insufficient parameter settings|maximum number of prepared transactions reached`)
 )
 
 // recover is run in archive recovery.
@@ -68,7 +72,9 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 		return got, err
 	}
 	var complaint string
+	var hitLimit bool
 	op := command.Op{Label: "replay the WAL", Env: r.Env, Line: func(line string) {
+		hitLimit = hitLimit || logLowLimit.MatchString(line)
 		if m := logRestored.FindStringSubmatch(line); m != nil {
 			r.Progress("replaying WAL segment " + m[1])
 		} else if m := logLastCommit.FindStringSubmatch(line); m != nil {
@@ -92,12 +98,13 @@ func (s *Scratch) recover(ctx context.Context, r Recovery, settings []setting, d
 	if errors.Is(err, ErrNoSpace) { // any complaint is a result of the shutdown
 		return got, err
 	}
-	// Without hot_standby, replay checks no limit until it needs room for a prepared transaction.
-	// By then it has written the primary's new limit to pg_control, where run finds it.
-	if err != nil && strings.Contains(complaint, "maximum number of prepared transactions reached") {
-		const limit = "max_prepared_transactions"
-		if after, _ := s.Data.ControlData(ctx); after.limits[limit] > before.limits[limit] {
-			return s.recover(ctx, r, settings, do)
+	// Replay has written the primary's new limits to pg_control, where run finds them.
+	if hitLimit {
+		after, _ := s.Data.ControlData(ctx)
+		for name, n := range after.limits {
+			if n > before.limits[name] {
+				return s.recover(ctx, r, settings, do)
+			}
 		}
 	}
 	if err != nil && ctx.Err() == nil && complaint != "" && refusal(err) == nil {
