@@ -39,6 +39,7 @@ func certsCommand() *urfave.Command {
 					"Without NAME, the command rotates the certificates of all members in turn.\n" +
 					"Members also renew their certificates automatically, after two thirds of the lifetime.\n\n" +
 					"With --ca the cluster gets a new CA first. Every member must answer.\nExisting join tokens are no longer valid afterwards.\n" +
+					"--ca deletes all services in Consul's catalog but understudy's, also your own.\n" +
 					"Every manager gets the new key, even one that a thief of the old key has added.\n" +
 					seeStolenCA + "\n\n" +
 					"example: understudy certs rotate alpha\n         understudy certs rotate --ca\n" +

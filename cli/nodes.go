@@ -86,6 +86,7 @@ func nodesCommand() *urfave.Command {
 					skipFilesFlag(), timeoutFlag(120 * time.Second)},
 				Action: onManager(removeNode, "NAME"),
 				UsageText: "understudy cluster nodes remove [--force] [--rotate-keys] [--skip-files] NAME\n\n" +
+					"--rotate-keys deletes all services in Consul's catalog but understudy's, also your own.\n\n" +
 					"example: understudy cluster nodes remove gamma"},
 			waitCommand(),
 		},
