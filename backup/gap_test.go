@@ -82,7 +82,7 @@ func TestRestoreOfABaseBackupBeforeAGap(t *testing.T) {
 
 	// A standby needs the end of the archive.
 	err = n.repo.RestoreStandby(ctx, n.pg, filepath.Join(pgtest.Dir(t), "standby"), func(string) {})
-	if text := errorText(err); !strings.Contains(text, "lacks WAL segment") || !strings.Contains(text, "without --from-backup") {
+	if text := errorText(err); !strings.Contains(text, "lacks WAL segment") || !strings.Contains(text, "on a manager first, or join without") {
 		t.Errorf("a join: got %v, want a refusal that names the gap", err)
 	}
 }

@@ -340,7 +340,7 @@ func (r *Repository) RestoreStandby(ctx context.Context, pg *pgrepl.Server, dir 
 		return cmp.Or(err, errors.New(two+". Join without --from-backup"))
 	}
 	if p.gap != (backups.Gap{}) {
-		return fmt.Errorf("the archive lacks WAL segment %s. Run 'understudy backup create' on a member first, "+
+		return fmt.Errorf("the archive lacks WAL segment %s. Run 'understudy backup create' on a manager first, "+
 			"or join without --from-backup", p.gap.Missing.Name())
 	}
 	scratch, err := p.fetch(ctx, pg, dir, progress)
