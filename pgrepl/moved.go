@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 )
 
 // The setting data_directory overrides the server's -D. A server on another directory streams as
@@ -21,6 +22,8 @@ test "$dir" = "$1" || test "$dir" -ef "$1" ||
 
 const movedGuide = `see "The data directory was moved" in docs/guides/troubleshooting.md`
 
+const movedWALGuide = `see "The WAL was moved" in docs/guides/troubleshooting.md`
+
 // movedProblem returns a problem if the operator has moved the data directory in a way that start
 // and join would refuse, or "". It needs no server.
 func (s *Settings) movedProblem(ctx context.Context) string {
@@ -30,6 +33,15 @@ func (s *Settings) movedProblem(ctx context.Context) string {
 		return fmt.Sprintf("data_directory in PostgreSQL's configuration is not %s, so this node cannot fail over; %s", dir, movedGuide)
 	case isLink(dir), isOtherDevice(dir):
 		return fmt.Sprintf("%s is a symbolic link or a mount point, so no check notices if its disk is full or hangs; %s", dir, movedGuide)
+	}
+	return ""
+}
+
+// movedWALProblem returns a problem if pg_wal is outside the data directory, or "". It needs no
+// server.
+func (d *DataDir) movedWALProblem() string {
+	if dir := filepath.Join(d.cfg.DataDir, "pg_wal"); isLink(dir) || isOtherDevice(dir) {
+		return dir + " is a symbolic link or a mount point, so no check notices if its disk is full or hangs"
 	}
 	return ""
 }

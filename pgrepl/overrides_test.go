@@ -137,6 +137,25 @@ func TestReportNamesAnotherDataDirectory(t *testing.T) {
 	}
 }
 
+// start and join refuse such a link, but an operator can add it later.
+func TestReportNamesLinkedWAL(t *testing.T) {
+	t.Parallel()
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	dir, elsewhere := filepath.Join(a.Instance.DataDir, "pg_wal"), a.Instance.DataDir+"-wal"
+	check := func(when string) {
+		t.Helper()
+		if r, err := a.Settings.ApplyShared(ctxOf(t), nil); err != nil || !strings.Contains(r.Problem, dir+" is a symbolic link") {
+			t.Errorf("%s: got the problem %q, %v", when, r.Problem, err)
+		}
+	}
+	a.Stop(t)
+	must(t, errors.Join(os.Rename(dir, elsewhere), os.Symlink(elsewhere+"-unmounted", dir)))
+	check("without its disk")
+	must(t, errors.Join(os.Remove(dir), os.Symlink(elsewhere, dir)))
+	a.Start(t)
+	check("while the server runs")
+}
+
 // PostgreSQL ignores every reload while a file has such an error, so no failover would end.
 func TestReportNamesLineThatBlocksReloads(t *testing.T) {
 	t.Parallel()
