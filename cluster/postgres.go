@@ -133,6 +133,9 @@ type SettingsReport struct {
 	Values         PostgresSettings `json:"values,omitempty"`          // in effect, for those and the pending ones
 	PendingRestart []string         `json:"pending_restart,omitempty"` // sorted
 	Problem        string           `json:"problem,omitempty"`
+	// MovedWAL is set if pg_wal is outside the data directory. An operator may live with that, so
+	// it must not take the place of a Problem.
+	MovedWAL bool `json:"moved_wal,omitempty"`
 	// AsyncCommits is set if synchronous_commit lets some commits skip the standbys. It is the
 	// next statement to run against that.
 	AsyncCommits string `json:"async_commits,omitempty"`

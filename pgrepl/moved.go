@@ -22,8 +22,6 @@ test "$dir" = "$1" || test "$dir" -ef "$1" ||
 
 const movedGuide = `see "The data directory was moved" in docs/guides/troubleshooting.md`
 
-const movedWALGuide = `see "The WAL was moved" in docs/guides/troubleshooting.md`
-
 // movedProblem returns a problem if the operator has moved the data directory in a way that start
 // and join would refuse, or "". It needs no server.
 func (s *Settings) movedProblem(ctx context.Context) string {
@@ -37,11 +35,8 @@ func (s *Settings) movedProblem(ctx context.Context) string {
 	return ""
 }
 
-// movedWALProblem returns a problem if pg_wal is outside the data directory, or "". It needs no
-// server.
-func (d *DataDir) movedWALProblem() string {
-	if dir := filepath.Join(d.cfg.DataDir, "pg_wal"); isLink(dir) || isOtherDevice(dir) {
-		return dir + " is a symbolic link or a mount point, so no check notices if its disk is full or hangs"
-	}
-	return ""
+// hasMovedWAL reports whether pg_wal is outside the data directory. It needs no server.
+func (d *DataDir) hasMovedWAL() bool {
+	dir := filepath.Join(d.cfg.DataDir, "pg_wal")
+	return isLink(dir) || isOtherDevice(dir)
 }

@@ -137,15 +137,16 @@ func TestReportNamesAnotherDataDirectory(t *testing.T) {
 	}
 }
 
-// start and join refuse such a link, but an operator can add it later.
+// start and join refuse such a link, but an operator can add it later and keep it. It must not
+// hide other problems then.
 func TestReportNamesLinkedWAL(t *testing.T) {
 	t.Parallel()
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
 	dir, elsewhere := filepath.Join(a.Instance.DataDir, "pg_wal"), a.Instance.DataDir+"-wal"
 	check := func(when string) {
 		t.Helper()
-		if r, err := a.Settings.ApplyShared(ctxOf(t), nil); err != nil || !strings.Contains(r.Problem, dir+" is a symbolic link") {
-			t.Errorf("%s: got the problem %q, %v", when, r.Problem, err)
+		if r, err := a.Settings.ApplyShared(ctxOf(t), nil); err != nil || !r.MovedWAL || r.Problem != "" {
+			t.Errorf("%s: got MovedWAL %v and the problem %q, %v", when, r.MovedWAL, r.Problem, err)
 		}
 	}
 	a.Stop(t)

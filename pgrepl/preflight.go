@@ -201,8 +201,9 @@ func (s *Setup) settingProblems(ctx context.Context) (problems []Problem) {
 	if s.data.isHalfRewound() {
 		add(ErrRewinding.Error(), `replace the database with an empty one; see "Empty a host" in docs/guides/remove.md`)
 	}
-	if problem := s.data.movedWALProblem(); problem != "" {
-		add(problem, "stop PostgreSQL and move the WAL into the data directory")
+	if s.data.hasMovedWAL() {
+		add(s.cfg.DataDir+"/pg_wal is a symbolic link or a mount point, so no check notices if its disk is full or hangs",
+			"stop PostgreSQL and move the WAL into the data directory")
 	}
 	if links, err := os.ReadDir(filepath.Join(s.cfg.DataDir, "pg_tblspc")); err == nil && len(links) > 0 {
 		add("the database has tablespaces outside of its data directory", "move their tables into pg_default: a clone cannot copy tablespaces")

@@ -172,13 +172,9 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.PostgresSet
 		}
 	}
 	files := cmp.Or(s.data.markProblem(), s.movedProblem(ctx), s.permissionProblem())
-	movedWAL := s.data.movedWALProblem() // reported last, because an operator may live with it
-	if movedWAL != "" {
-		movedWAL += "; " + movedWALGuide
-	}
 	r, err = s.reportShared(ctx, settings)
 	if isDown(err) {
-		return cluster.SettingsReport{Problem: cmp.Or(files, movedWAL)}, nil
+		return cluster.SettingsReport{Problem: files, MovedWAL: s.data.hasMovedWAL()}, nil
 	}
 	if err != nil {
 		return r, err
@@ -190,8 +186,8 @@ func (s *Settings) ApplyShared(ctx context.Context, settings cluster.PostgresSet
 	if problems := slices.Concat(s.overrides(), s.socketProblems(ctx), s.listenProblems(ctx)); len(problems) > 0 {
 		conf = problems[0].What + "; " + problems[0].Remedy
 	}
-	r.Problem = cmp.Or(files, conf, roles, r.Problem, s.staticProblem(), movedWAL) // the report holds only one
-	r.Unlogged = s.findUnlogged(ctx)
+	r.Problem = cmp.Or(files, conf, roles, r.Problem, s.staticProblem()) // the report holds only one
+	r.MovedWAL, r.Unlogged = s.data.hasMovedWAL(), s.findUnlogged(ctx)
 	return r, nil
 }
 

@@ -316,6 +316,10 @@ func (j *judge) database(n Node) {
 	if r.Settings.Problem != "" {
 		j.add(Config, n.Name, Warning, "See 'understudy postgres show'.", "%s: %s", n.Name, r.Settings.Problem).addCauses("settings")
 	}
+	if r.Settings.MovedWAL {
+		j.add(Config, n.Name, Warning, `See "The WAL was moved" in docs/guides/troubleshooting.md.`,
+			"pg_wal on %s is a symbolic link or a mount point, so no check notices if its disk is full or hangs", n.Name).addCauses("pg_wal")
+	}
 	// Only a standby's own files count: the settings of roles and databases are the active node's.
 	// A runner or a witness must not choose a statement for a superuser.
 	isStandby := n.Kind.HasDatabase() && n.Name != j.active

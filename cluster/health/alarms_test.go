@@ -78,6 +78,7 @@ var alarmCases = []struct {
 	}},
 	{"warning kept-writes b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.KeptWrites = []string{"x"} }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.Problem = "overridden" }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Report.Settings.MovedWAL = true }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) {
 		b.Report.Settings.AsyncCommits = "ALTER SYSTEM RESET synchronous_commit"
 	}},
