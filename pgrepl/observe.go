@@ -31,9 +31,9 @@ type Monitor struct {
 	access   *Access
 
 	logins     loginWatch
-	standbyPID atomic.Int64                 // the postmaster that last answered as a standby; see HasStoppedLogins
-	replaying  atomic.Pointer[stream]       // last stream whose timeline replay had reached
-	receiver   atomic.Pointer[seenReceiver] // of a server that starts
+	standbyPID atomic.Int64           // the postmaster that last answered as a standby; see HasStoppedLogins
+	replaying  atomic.Pointer[stream] // last stream whose timeline replay had reached
+	receiver   ages[int]              // of a server that starts
 }
 
 // Observe returns the server's current state, usually in one round trip on a pooled session. It

@@ -38,23 +38,13 @@ func (m *Monitor) observeStartup() (at wal.Position, isIdle bool) {
 // connectedAfter is the age at which a WAL receiver must have connected. See tcp_user_timeout.
 const connectedAfter = 6 * time.Second
 
-// seenReceiver is a WAL receiver, and when it was first observed.
-type seenReceiver struct {
-	pid   int
-	since time.Time
-}
-
 // isStreaming reports whether a process is a WAL receiver that streams. Its title says so only once
 // it has received new WAL. Until then it looks like one that still connects.
 func (m *Monitor) isStreaming(pid int, title string) bool {
 	if !strings.HasSuffix(title, "walreceiver") {
 		return strings.Contains(title, "walreceiver streaming")
 	}
-	if seen := m.receiver.Load(); seen != nil && seen.pid == pid {
-		return time.Since(seen.since) > connectedAfter
-	}
-	m.receiver.Store(&seenReceiver{pid, time.Now()})
-	return false
+	return m.receiver.oldest(pid) > connectedAfter
 }
 
 // newestTimeline returns the highest timeline that has a history file.

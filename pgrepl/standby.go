@@ -29,10 +29,8 @@ type Replication struct {
 	waitedForNobody atomic.Bool              // the quorum was empty before an unfinished SetQuorum
 	followed        atomic.Pointer[Upstream] // by the last Follow of this process
 
-	// terminated has the sessions that UnblockReplay found last, and when it first terminated each.
-	terminated atomic.Pointer[map[string]time.Time]
-	// exiting is the WAL receiver that Detach has terminated, until it has seen that one gone.
-	exiting atomic.Pointer[seenReceiver]
+	terminatedSessions ages[string] // by UnblockReplay
+	terminatedReceiver ages[int]    // by Detach
 }
 
 // defaultExitTimeout is how long a standby waits for a session or its WAL receiver to exit. Some
@@ -154,7 +152,7 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 			return false, r.endReceiver(ctx, receiver)
 		case goneSince.IsZero():
 			goneSince = time.Now()
-			r.exiting.Store(nil)
+			r.terminatedReceiver.forget()
 		}
 		if !idle && time.Since(goneSince) < quietPeriod {
 			return false, nil
@@ -180,10 +178,7 @@ func (r *Replication) finalPosition(ctx context.Context) (wal.Position, error) {
 // kills the server, and the error wraps ErrNotRunning. The next server finds all WAL that the
 // receiver has confirmed. The time counts across calls, because an election waits only briefly.
 func (r *Replication) endReceiver(ctx context.Context, pid int) error {
-	switch seen := r.exiting.Load(); {
-	case seen == nil || seen.pid != pid:
-		r.exiting.Store(&seenReceiver{pid, time.Now()})
-	case time.Since(seen.since) > r.exitTimeout:
+	if r.terminatedReceiver.oldest(pid) > r.exitTimeout {
 		r.cfg.Logger.Warn("killing PostgreSQL, because its WAL receiver does not exit")
 		return cmp.Or(killServerIn(ctx, r.cfg.DataDir), fmt.Errorf("%w: it was killed, because its WAL receiver did not exit", ErrNotRunning))
 	}
@@ -311,7 +306,7 @@ func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error
 	}
 	if n > 0 {
 		r.cfg.Logger.Warn("terminated client sessions, because a query blocked replay", "sessions", n)
-		if r.recordTerminated(sessions) > r.exitTimeout {
+		if r.terminatedSessions.oldest(sessions...) > r.exitTimeout {
 			r.cfg.Logger.Warn("killing PostgreSQL, because replay is blocked and a terminated session does not exit")
 			return cmp.Or(killServerIn(ctx, r.cfg.DataDir), fmt.Errorf("%w: it was killed, because a session did not exit", ErrNotRunning))
 		}
@@ -324,18 +319,6 @@ func (r *Replication) UnblockReplay(ctx context.Context, resume bool) (err error
 		r.cfg.Logger.Warn("resumed the paused replay, because a failover waits for this standby")
 	}
 	return err
-}
-
-// recordTerminated returns how long the oldest of the sessions has outlived its termination.
-func (r *Replication) recordTerminated(sessions []string) (longest time.Duration) {
-	now, since := time.Now(), map[string]time.Time{}
-	earlier := *cmp.Or(r.terminated.Load(), &since)
-	for _, s := range sessions {
-		since[s] = cmp.Or(earlier[s], now)
-		longest = max(longest, now.Sub(since[s]))
-	}
-	r.terminated.Store(&since)
-	return longest
 }
 
 // Checkpoint takes an immediate checkpoint. After a promotion it writes the new timeline to
