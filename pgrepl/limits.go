@@ -33,7 +33,8 @@ func (s *Settings) RaiseLimits(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	control.limits[slotsLimit] = max(s.data.countSlots(), s.data.neededSlots())
+	all, foreign := s.data.countSlots()
+	control.limits[slotsLimit] = max(all, foreign+s.data.neededSlots())
 	// ALTER SYSTEM or a later file may override our file. The end of postgresql.auto.conf always
 	// wins.
 	for _, file := range []string{s.cfg.limitsFile(), s.data.autoConf()} {
@@ -72,12 +73,23 @@ const slotsLimit = "max_replication_slots"
 // also after the operator has removed the low one.
 const spareSlots = 64
 
-// countSlots returns the number of replication slots on disk, or zero if it cannot read them.
-func (d *DataDir) countSlots() int {
+// countSlots returns the number of replication slots on disk, and how many of them are not
+// understudy's. It returns zero if it cannot read them.
+func (d *DataDir) countSlots() (all, foreign int) {
 	var slots []os.DirEntry
 	_ = d.user.Do(func() (err error) { slots, err = os.ReadDir(filepath.Join(d.cfg.DataDir, "pg_replslot")); return err })
-	return len(slots)
+	for _, slot := range slots {
+		if !strings.HasPrefix(slot.Name(), slotPrefix) {
+			foreign++
+		}
+	}
+	return len(slots), foreign
 }
+
+// slotsForUsSQL is how many slots a standby has room for, besides those of others. It must not
+// count more foreign slots than countSlots does, or the standby would restart again and again.
+const slotsForUsSQL = `case when r then current_setting('max_replication_slots')::int
+	- (select count(*) from pg_replication_slots where not starts_with(slot_name, '` + slotPrefix + `')) else 0 end`
 
 // neededSlots returns how many slots an active node needs: one for each other manager, and
 // archiveSlot. It returns zero if it cannot read the list of managers.

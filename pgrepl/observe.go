@@ -123,7 +123,7 @@ const unansweredSQL = `w.last_msg_send_time = w.last_msg_receipt_time and w.last
 const observeSQL = `select r, (select system_identifier::text from pg_control_system()),
 	case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
 	case when r then coalesce(pg_last_wal_replay_lsn()::text, '') else '' end,
-	current_setting('synchronous_standby_names'), current_setting('primary_conninfo'), current_setting('max_replication_slots')::int,
+	current_setting('synchronous_standby_names'), current_setting('primary_conninfo'), ` + slotsForUsSQL + `,
 	case when ` + unansweredSQL + ` then 'starting' else coalesce(w.status, '') end,
 	w.last_msg_receipt_time, w.last_msg_send_time, coalesce(w.latest_end_lsn::text, ''),
 	(select coalesce(array_agg(concat_ws(' ', case when sync_priority > 0 then 'sync' else 'async' end, coalesce(state, 'startup'),

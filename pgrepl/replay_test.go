@@ -65,30 +65,37 @@ func TestLimitIsRaisedToSlotsOnDisk(t *testing.T) {
 		a.Stop(t)
 		must(t, a.Replication.PrepareStart(ctxOf(t)))
 		a.boot(t)
-		if got := a.query(t, "select (current_setting('max_replication_slots')::int - count(*))::text from pg_replication_slots"); got != "64" {
-			t.Errorf("with %q, %s slots are free, want 64", text, got)
+		if got := a.query(t, "select (current_setting('max_replication_slots')::int - count(*) >= 64)::text from pg_replication_slots"); got != "true" {
+			t.Errorf("with %q, fewer than 64 slots are free", text)
 		}
 	}
 }
 
-// A standby has no slots on disk, so it starts with any limit. Its promotion would then fail.
+// A standby starts with too few free slots for the other managers. Its promotion would then fail.
 func TestLimitIsRaisedToTheNumberOfManagers(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.9.12")
+	restart := func(cause string) {
+		if limit := a.Monitor.Observe(ctx).LowLimit; limit != "max_replication_slots" {
+			t.Errorf("with %s, LowLimit is %q, want max_replication_slots", cause, limit)
+		}
+		a.Stop(t)
+		must(t, a.Replication.PrepareStart(ctx))
+		a.boot(t)
+		must(t, a.Replication.EnsureSlots(ctx, "2", []string{"node-b", "node-c"}))
+		if limit := a.Monitor.Observe(ctx).LowLimit; limit != "" {
+			t.Errorf("with %s, LowLimit is %s after a restart, want it empty", cause, limit)
+		}
+		must(t, a.Replication.EnsureSlots(ctx, "", nil))
+	}
 	a.sql(t, "alter system set max_replication_slots = 1")
 	a.Stop(t)
 	a.boot(t)
-	if limit := a.Monitor.Observe(ctx).LowLimit; limit != "max_replication_slots" {
-		t.Errorf("LowLimit is %q, want max_replication_slots", limit)
-	}
-	a.Stop(t)
-	must(t, a.Replication.PrepareStart(ctx))
-	a.boot(t)
-	if limit := a.Monitor.Observe(ctx).LowLimit; limit != "" {
-		t.Errorf("LowLimit is %s after a restart, want it empty", limit)
-	}
-	must(t, a.Replication.EnsureSlots(ctx, "2", []string{"node-b", "node-c"}))
+	restart("a low limit")
+	a.sql(t, `select pg_create_physical_replication_slot('feed' || i)
+		from generate_series(2, current_setting('max_replication_slots')::int) i`)
+	restart("the slots of others")
 }
 
 // The replay of DROP DATABASE waits for every session, however long. A session does not react while
