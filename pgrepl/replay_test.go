@@ -65,8 +65,8 @@ func TestLimitIsRaisedToSlotsOnDisk(t *testing.T) {
 		a.Stop(t)
 		must(t, a.Replication.PrepareStart(ctxOf(t)))
 		a.boot(t)
-		if got := a.query(t, "select (current_setting('max_replication_slots')::int - count(*) >= 64)::text from pg_replication_slots"); got != "true" {
-			t.Errorf("with %q, fewer than 64 slots are free", text)
+		if got := a.query(t, "select (current_setting('max_replication_slots')::int - count(*))::text from pg_replication_slots"); got != "67" {
+			t.Errorf("with %q, %s slots are free, want 64 and the three that an active node needs", text, got)
 		}
 	}
 }
