@@ -11,6 +11,7 @@ import (
 	"os/user"
 	"path/filepath"
 	"time"
+	"unicode/utf8"
 
 	"github.com/understudy-ha/understudy/api"
 	"github.com/understudy-ha/understudy/cluster"
@@ -123,6 +124,9 @@ func (q requests) Summaries(ctx context.Context) ([]cluster.JobSummary, error) {
 }
 
 func (q requests) Enqueue(ctx context.Context, in jobs.Request) (int64, error) {
+	if !utf8.ValidString(in.Key) {
+		return 0, api.Errorf(http.StatusBadRequest, api.CodeBadRequest, "the key must be UTF-8")
+	}
 	declared, err := q.d.host.Config.Jobs.Find(in.Name)
 	if err == nil {
 		_, err = declared.Arguments(in.Parameters)
