@@ -7,18 +7,15 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/cluster/backups"
 	"github.com/understudy-ha/understudy/cluster/wal"
@@ -135,7 +132,7 @@ func (b *Backups) checksumsOf(ctx context.Context, database string, budget *int6
 	defer discard(slot)
 	createSlot := "CREATE_REPLICATION_SLOT drill_" + strings.ToLower(rand.Text()) + " TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')"
 	created, err := slot.PgConn().Exec(ctx, createSlot).ReadAll()
-	if refused, ok := errors.AsType[*pgconn.PgError](err); ok && refused.Code == lockNotAvailable {
+	if hasState(err, lockNotAvailable) {
 		return sums, fmt.Errorf("a transaction has been open for more than %s, and a drill must wait for its end; "+
 			"find it by xact_start in pg_stat_activity", wait)
 	}
@@ -228,11 +225,10 @@ func sumTable(ctx context.Context, c *pgx.Conn, t table) (sum backups.TableCheck
 	var rows lineSum
 	tag, err := c.PgConn().CopyTo(ctx, &rows, "copy "+t.Name+" to stdout")
 	const noTable, noSchema, notATable = "42P01", "3F000", "42809"
-	var refused *pgconn.PgError
-	if errors.As(err, &refused) && slices.Contains([]string{noTable, noSchema, notATable}, refused.Code) {
+	if hasState(err, noTable, noSchema, notATable) {
 		return sum, false, nil
 	}
-	if refused != nil && refused.Code == lockNotAvailable {
+	if hasState(err, lockNotAvailable) {
 		return backups.Locked, true, nil
 	}
 	if err != nil {

@@ -170,10 +170,7 @@ func isDown(err error) bool {
 }
 
 // isFull reports whether err means that the server has no free connection.
-func isFull(err error) bool {
-	var pg *pgconn.PgError
-	return errors.As(err, &pg) && pg.Code == "53300"
-}
+func isFull(err error) bool { return hasState(err, tooManyConnections) }
 
 func stateOf(err error) State {
 	switch {

@@ -60,8 +60,7 @@ func convertToUTF8(ctx context.Context, c *pgx.Conn) error {
 
 func isUntranslatable(err error) bool {
 	const noEquivalent, invalidBytes = "22P05", "22021"
-	var refused *pgconn.PgError
-	return errors.As(err, &refused) && (refused.Code == noEquivalent || refused.Code == invalidBytes)
+	return hasState(err, noEquivalent, invalidBytes)
 }
 
 // layout describes a table as the catalogs show it at the end of WAL.

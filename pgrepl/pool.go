@@ -3,6 +3,7 @@ package pgrepl
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -91,12 +92,15 @@ func hasLostRole(err error) bool { return hasState(err, insufficientPrivilege) }
 
 // SQLSTATE codes.
 const (
+	invalidAuthorization  = "28000"
 	conflictWithRecovery  = "40001"
 	insufficientPrivilege = "42501"
 	outOfMemory           = "53200" // also that of the lock table
+	tooManyConnections    = "53300"
 )
 
-func hasState(err error, code string) bool {
-	var refused *pgconn.PgError
-	return errors.As(err, &refused) && refused.Code == code
+// hasState reports whether err is an error of the server with one of these SQLSTATE codes.
+func hasState(err error, codes ...string) bool {
+	refused, ok := errors.AsType[*pgconn.PgError](err)
+	return ok && slices.Contains(codes, refused.Code)
 }

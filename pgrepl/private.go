@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/internal/command"
 )
@@ -95,10 +94,7 @@ func (p *private) start(ctx context.Context) error {
 // errNoRole means that AdminRole was never created, or has been dropped.
 var errNoRole = errors.New("the role " + AdminRole + " does not exist")
 
-func hasNoRole(err error) bool {
-	var refused *pgconn.PgError
-	return errors.As(err, &refused) && refused.Code == "28000" // invalid_authorization_specification
-}
+func hasNoRole(err error) bool { return hasState(err, invalidAuthorization) }
 
 // waitReady waits until the server accepts a session. Crash recovery may take a while.
 func (p *private) waitReady(ctx context.Context) error {

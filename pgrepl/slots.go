@@ -2,11 +2,9 @@ package pgrepl
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -27,8 +25,7 @@ func (r *Replication) EnsureSlots(ctx context.Context, t cluster.FencingToken, n
 	// A disconnected standby reconnects quickly, so retry at short intervals.
 	err := wait.Until(ctx, pollInterval, func() (bool, error) {
 		left, primary, err := r.keepSlots(ctx, want, t == "")
-		var taken *pgconn.PgError
-		if errors.As(err, &taken) && taken.Code == objectInUse {
+		if hasState(err, objectInUse) {
 			return false, nil
 		}
 		if err == nil && primary && r.spareDisk(ctx) {
