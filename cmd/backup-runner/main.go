@@ -3,7 +3,6 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"os"
 
 	"golang.org/x/sync/errgroup"
@@ -16,16 +15,10 @@ import (
 
 func main() {
 	if socket := os.Getenv(backup.TunnelVariable); socket != "" {
-		if err := backup.Tunnel(socket, os.Args[len(os.Args)-1]); err != nil {
-			fmt.Fprintln(os.Stderr, "backup-runner:", err)
-			os.Exit(1)
-		}
+		daemon.ExitOnError("backup-runner", backup.Tunnel(socket, os.Args[len(os.Args)-1]))
 		return
 	}
-	if err := command.ForbidCoreDumps(); err != nil { // before it reads the node's key
-		fmt.Fprintln(os.Stderr, "backup-runner:", err)
-		os.Exit(1)
-	}
+	daemon.ExitOnError("backup-runner", command.ForbidCoreDumps()) // before it reads the node's key
 	daemon.Main("backup-runner", run)
 }
 

@@ -3,7 +3,6 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"os"
 
 	"github.com/understudy-ha/understudy/checkrunner"
@@ -16,9 +15,8 @@ import (
 func main() {
 	if len(os.Args) != 3 || os.Args[1] != "commands" {
 		daemon.Main("check-runner", run)
-	} else if err := serveCommands(os.Args[2]); err != nil {
-		fmt.Fprintln(os.Stderr, "check-runner:", err)
-		os.Exit(1)
+	} else {
+		daemon.ExitOnError("check-runner", serveCommands(os.Args[2]))
 	}
 }
 

@@ -5,7 +5,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net"
 	"net/http"
 	"os"
@@ -25,9 +24,8 @@ import (
 func main() {
 	if len(os.Args) < 2 || os.Args[1] != "execute" {
 		daemon.Main("job-runner", run)
-	} else if err := execute(os.Args[2:]); err != nil {
-		fmt.Fprintln(os.Stderr, "job-runner:", err)
-		os.Exit(1)
+	} else {
+		daemon.ExitOnError("job-runner", execute(os.Args[2:]))
 	}
 }
 

@@ -34,6 +34,12 @@ func Run(name string, run func(ctx context.Context, root string) error) {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := run(ctx, *root)
 	stop()
+	ExitOnError(name, err)
+}
+
+// ExitOnError prints an error after the program's name, and exits with code 1. If err is nil, it
+// does nothing.
+func ExitOnError(name string, err error) {
 	if err != nil {
 		fmt.Fprintf(os.Stderr, "%s: %v\n", name, err)
 		os.Exit(1)
