@@ -143,3 +143,8 @@ func exactArgs(c *urfave.Context, names ...string) ([]string, error) {
 
 // out returns the standard output for text. Data, which must stay as it is, goes to c.App.Writer.
 func out(c *urfave.Context) io.Writer { return textWriter{c.App.Writer} }
+
+// warnf prints a warning on the standard error.
+func warnf(c *urfave.Context, format string, args ...any) {
+	fmt.Fprintln(c.App.ErrWriter, "warning:", fmt.Sprintf(format, args...))
+}

@@ -138,11 +138,11 @@ func listAndWarn(c *urfave.Context, repo *backup.Repository) (backup.Contents, e
 		return all, err
 	}
 	if err := all.CheckReadable(); err != nil {
-		fmt.Fprintln(c.App.ErrWriter, "warning:", err)
+		warnf(c, "%v", err)
 	}
 	two, err := repo.TwoHistories(c.Context, all.Database)
 	if two != "" {
-		fmt.Fprintln(c.App.ErrWriter, "warning:", two)
+		warnf(c, "%v", two)
 	}
 	return all, err
 }

@@ -91,7 +91,7 @@ func showCerts(c *urfave.Context, m *member, _ []string) error {
 		return err
 	}
 	if err != nil {
-		fmt.Fprintf(c.App.ErrWriter, "warning: cannot list the other members: %v\n", err)
+		warnf(c, "cannot list the other members: %v", err)
 	}
 	return nil
 }
@@ -254,7 +254,7 @@ func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
 func (m *member) removeForeignServices(ctx context.Context, c *urfave.Context) error {
 	cleaned, err := m.reg.Store.RemoveForeignServices(ctx)
 	if len(cleaned) > 0 {
-		fmt.Fprintf(c.App.ErrWriter, "warning: Consul's catalog had foreign services or checks on %s; they are deleted now\n",
+		warnf(c, "Consul's catalog had foreign services or checks on %s; they are deleted now",
 			cluster.Plural(len(cleaned), "node"))
 	}
 	return err

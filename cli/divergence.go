@@ -144,7 +144,7 @@ func listDivergences(c *urfave.Context, m *member, _ []string) error {
 		return err
 	}
 	if len(silent) > 0 {
-		fmt.Fprintf(c.App.ErrWriter, "warning: the list may be incomplete; these nodes do not answer: %s\n", strings.Join(silent, ", "))
+		warnf(c, "the list may be incomplete; these nodes do not answer: %s", strings.Join(silent, ", "))
 	}
 	return show(c, list, func(w io.Writer) {
 		var lines [][]string
@@ -172,7 +172,7 @@ func showDivergence(c *urfave.Context, m *member, args []string) error {
 	}
 	versions, err := m.versionsInFoldersOf(c, h.Files)
 	if err != nil {
-		fmt.Fprintf(c.App.ErrWriter, "warning: cannot tell which files were replaced: %v\n", err)
+		warnf(c, "cannot tell which files were replaced: %v", err)
 	}
 	h.Replaced = replacedFiles(h.Summary, versions)
 	return show(c, h, func(w io.Writer) { printDivergence(w, h) })

@@ -59,7 +59,7 @@ func explainChange(c *urfave.Context) error {
 		return err
 	}
 	if unread != nil {
-		fmt.Fprintf(c.App.ErrWriter, "warning: some events are left out: %v\n", unread)
+		warnf(c, "some events are left out: %v", unread)
 	}
 	return show(c, change, func(w io.Writer) { fmt.Fprint(w, change.Report(time.Local)) })
 }

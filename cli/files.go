@@ -198,8 +198,8 @@ func (m *member) warnOfUnmerged(c *urfave.Context, view cluster.View, name strin
 		return
 	}
 	if report, _ := m.report(c.Context, on); slices.Contains(report.Files.Unmerged, name) {
-		fmt.Fprintf(c.App.ErrWriter, "warning: the last files that were written on %s may be only on its disk. "+
-			"If it cannot send them now, copy them to %s by hand; see \"Empty a host\" in docs/guides/remove.md.\n", name, on.Name)
+		warnf(c, "the last files that were written on %s may be only on its disk. "+
+			"If it cannot send them now, copy them to %s by hand; see \"Empty a host\" in docs/guides/remove.md.", name, on.Name)
 	}
 }
 

@@ -31,7 +31,7 @@ func (m *member) fileVersions(c *urfave.Context, view cluster.View, path cluster
 		return nil, errors.Join(failures...)
 	}
 	for _, err := range failures {
-		fmt.Fprintf(c.App.ErrWriter, "warning: the versions of one node are left out: %v\n", err)
+		warnf(c, "the versions of one node are left out: %v", err)
 	}
 	slices.SortFunc(list, func(a, b cluster.FileVersion) int {
 		return cmp.Or(cmp.Compare(a.Path, b.Path), a.Replaced.Compare(b.Replaced))
@@ -147,7 +147,7 @@ func (m *member) printOverwritten(c *urfave.Context, on cluster.Node, path clust
 	defer cancel()
 	after, err := m.peers.FileVersions(ctx, on, path)
 	if err != nil {
-		fmt.Fprintf(c.App.ErrWriter, "warning: cannot list the overwritten files: %v\n", err)
+		warnf(c, "cannot list the overwritten files: %v", err)
 	}
 	known := map[cluster.FilePath]bool{}
 	for _, v := range before {

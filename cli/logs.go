@@ -52,7 +52,7 @@ func showLogs(c *urfave.Context, m *member, _ []string) error {
 	}
 	logs, missing := m.collectLogs(c.Context, since, until)
 	if missing != nil {
-		fmt.Fprintf(c.App.ErrWriter, "warning: some logs are missing:\n%v\n", missing)
+		warnf(c, "some logs are missing:\n%v", missing)
 	}
 	if file := c.String("archive"); file != "" {
 		return m.writeArchive(c, file, logs, missing)

@@ -138,7 +138,7 @@ func setSettings(c *urfave.Context) error {
 	if late := m.unconfirmed(ctx, view, view.Managers(), func(r cluster.Report) bool {
 		return r.Settings.Known && maps.Equal(r.Settings.Applied, wanted)
 	}); len(late) > 0 {
-		fmt.Fprintf(c.App.ErrWriter, "warning: these nodes have not applied the settings yet, and will when they can: %s\n", strings.Join(late, ", "))
+		warnf(c, "these nodes have not applied the settings yet, and will when they can: %s", strings.Join(late, ", "))
 	}
 	if c.Bool("restart") {
 		if err := restartServers(c, m, nil); err != nil {

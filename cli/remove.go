@@ -47,7 +47,7 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	r := membership.Removal{Registry: m.reg, Peers: m.peers, By: m.host.Record.Node.Name, Force: c.Bool("force"), Untrusted: c.Bool("rotate-keys")}
 	m.warnOfUnmerged(c, view, name)
 	for _, warning := range r.Warnings(ctx, view, name) {
-		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+		warnf(c, "%s", warning)
 	}
 	p := newProgress(c)
 	if !c.Bool("skip-files") {
@@ -64,8 +64,8 @@ func removeNode(c *urfave.Context, m *member, args []string) error {
 	fmt.Fprintf(out(c), "%s is no longer a member\n", name)
 	if !c.Bool("rotate-keys") {
 		if names := r.Unconfirmed(ctx, view, name); len(names) > 0 {
-			fmt.Fprintf(c.App.ErrWriter, "warning: no confirmation of the removal from %s. A member that cannot read Consul still accepts %s. "+
-				"See 'understudy cluster status'\n", strings.Join(names, ", "), name)
+			warnf(c, "no confirmation of the removal from %s. A member that cannot read Consul still accepts %s. "+
+				"See 'understudy cluster status'", strings.Join(names, ", "), name)
 		}
 		fmt.Fprintf(out(c), "The node deletes its keys when it learns of the removal, but a copy of them would still work.\n"+
 			"If the host is lost or not trusted, run: understudy cluster nodes remove --rotate-keys %s\n", name)

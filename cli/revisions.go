@@ -113,7 +113,7 @@ func (m *member) revisions(c *urfave.Context) ([]revision, error) {
 		}
 		r := revision{ID: e.ID, At: e.At, By: e.Node, Person: e.By}
 		if err := json.Unmarshal(e.Data, &r.Changes); err != nil {
-			fmt.Fprintf(c.App.ErrWriter, "warning: skipping unreadable event %s: %v\n", e.ID, err)
+			warnf(c, "skipping unreadable event %s: %v", e.ID, err)
 			continue
 		}
 		all = append(all, r)

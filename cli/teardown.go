@@ -41,7 +41,7 @@ func teardownCommand() *urfave.Command {
 			defer cancel()
 			left, err := membership.Teardown(ctx, h, c.Bool("force"), newProgress(c).Step)
 			for _, warning := range left.Warnings {
-				fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+				warnf(c, "%s", warning)
 			}
 			for _, dir := range left.Dirs {
 				fmt.Fprintf(out(c), "kept, because it may be the only copy: %s\n", dir)

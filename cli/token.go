@@ -62,10 +62,10 @@ func createToken(c *urfave.Context) error {
 		return err
 	}
 	if warning := joinWarning(view, kind); warning != "" {
-		fmt.Fprintf(c.App.ErrWriter, "warning: %s\n", warning)
+		warnf(c, "%s", warning)
 	}
 	if err := membership.CheckStandbys(c.Context, view, kind, m.peers.Report); err != nil {
-		fmt.Fprintf(c.App.ErrWriter, "warning: %v. Until then, the join is refused\n", err)
+		warnf(c, "%v. Until then, the join is refused", err)
 	}
 	pin, err := m.host.Certs.Pin()
 	if err != nil {
