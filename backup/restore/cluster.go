@@ -136,7 +136,7 @@ func (h *Host) report(ctx context.Context, n cluster.Node) (cluster.Report, bool
 // archiveWAL archives the latest commits, or warns. A restore must work when nothing else does.
 func (h *Host) archiveWAL(ctx context.Context) error {
 	if err := h.runTask(ctx, backups.WAL, backUpTimeout); err != nil && ctx.Err() == nil {
-		h.Show.Note("warning: " + err.Error())
+		h.warnf("%v", err)
 	}
 	return ctx.Err()
 }
@@ -149,11 +149,11 @@ func (j *job) backUpPresent(ctx context.Context) error {
 	}
 	if errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil }); len(errs) > 0 && ctx.Err() == nil {
 		for _, err := range errs {
-			j.Show.Note("warning: " + cluster.OneLine(err.Error()))
+			j.warnf("%s", cluster.OneLine(err.Error()))
 		}
-		j.Show.Note("warning: the backups may lack the present state, so another restore cannot undo this one. " +
-			"Keep " + j.kept().Database + " and " + j.kept().Files)
-		j.Show.Note("warning: if another node was active last, the latest commits may end up only in its " +
+		j.warnf("the backups may lack the present state, so another restore cannot undo this one. "+
+			"Keep %s and %s", j.kept().Database, j.kept().Files)
+		j.warnf("if another node was active last, the latest commits may end up only in its " +
 			"DATADIR.old-TIME. Move that directory elsewhere if you need them, or later clones delete it")
 	}
 	return ctx.Err()
@@ -282,7 +282,7 @@ func (j *job) waitForFiles(ctx context.Context, from cluster.Node, to string) {
 	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
 	if err := j.Peers.WaitFiles(ctx, from, cluster.FilesWait{Count: 1, Nodes: []string{to}}); err != nil {
-		j.Show.Note(fmt.Sprintf("warning: %s does not have all files of %s yet: %v", to, from.Name, err))
+		j.warnf("%s does not have all files of %s yet: %v", to, from.Name, err)
 	}
 }
 
@@ -296,10 +296,10 @@ func (j *job) finish(ctx context.Context) error {
 		return err
 	}
 	if view, err := j.view(ctx); err == nil && view.Maintenance() != nil {
-		j.Show.Note("warning: " + view.Maintenance().String() + ", so the restore does not start those units; run 'understudy cluster maintenance off'")
+		j.warnf("%s, so the restore does not start those units; run 'understudy cluster maintenance off'", view.Maintenance())
 	}
 	if _, err := backup.Request(ctx, j.Registry, backups.Files, backups.Database); err != nil {
-		j.Show.Note("warning: " + err.Error())
+		j.warnf("%v", err)
 	}
 	return j.AddEvent(ctx, "the state of "+j.At.UTC().Format("2006-01-02 15:04:05 MST")+" is restored")
 }

@@ -81,7 +81,7 @@ func (p *past) fetchFromBackup(ctx context.Context, id string, files []cluster.F
 	byPath := map[cluster.FilePath]cluster.FileVersion{}
 	for _, f := range to.lacks(files) {
 		if isTooLong(to.unpackDir(), f.Path) {
-			p.Show.Note(fmt.Sprintf("warning: the path that begins with %.200q is too long to unpack, so it counts as damaged", f.Path))
+			p.warnf("the path that begins with %.200q is too long to unpack, so it counts as damaged", f.Path)
 			damaged = append(damaged, f.Path)
 			continue
 		}

@@ -131,7 +131,7 @@ func (h *Host) fill(ctx context.Context, s stage, from source, files []cluster.F
 	}
 	slices.Sort(damaged)
 	for _, name := range damaged {
-		h.Show.Note(fmt.Sprintf("warning: the backup of %q is damaged", name))
+		h.warnf("the backup of %q is damaged", name)
 	}
 	if h.SkipDamaged {
 		err = nil

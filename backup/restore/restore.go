@@ -53,6 +53,10 @@ type Host struct {
 	SkipDamaged bool // continue without the files whose backup is damaged
 }
 
+func (h *Host) warnf(format string, args ...any) {
+	h.Show.Note("warning: " + fmt.Sprintf(format, args...))
+}
+
 func (h *Host) view(ctx context.Context) (cluster.View, error) {
 	view, err := registry.RetryRead(ctx, h.Registry.Store.View)
 	return view, cmp.Or(err, node.CheckSameCluster(h.Record, view))
@@ -93,8 +97,8 @@ func (h *Host) changes(wanted []cluster.FileVersion, ignored []backups.Ignored, 
 func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
 	roots, _ := backup.RootsOf(h.Host) // changes reports the error
 	if left := roots.Outside(wanted); len(left) > 0 {
-		h.Show.Note(fmt.Sprintf("warning: this host's understudy.yaml does not list %s, such as %q; they will be left out",
-			cluster.Plural(len(left), "file"), left[0].Path))
+		h.warnf("this host's understudy.yaml does not list %s, such as %q; they will be left out",
+			cluster.Plural(len(left), "file"), left[0].Path)
 	}
 }
 
@@ -102,8 +106,8 @@ func (h *Host) WarnOfUnlisted(wanted []cluster.FileVersion) {
 func (h *Host) WarnOfUnsaved(saved []cluster.FileVersion) {
 	roots, _ := backup.RootsOf(h.Host) // changes reports the error
 	for _, root := range roots.MissingFrom(roots.WithoutLinkedRoots(saved)) {
-		h.Show.Note(fmt.Sprintf("warning: the backup lacks %s, which this host's understudy.yaml lists, or has a link in its place; "+
-			"its files may not match the restored database", root))
+		h.warnf("the backup lacks %s, which this host's understudy.yaml lists, or has a link in its place; "+
+			"its files may not match the restored database", root)
 	}
 }
 
@@ -161,7 +165,7 @@ func (j *job) prepareVersions(ctx context.Context) error {
 		_, err = j.fill(ctx, j.stage(), from, onlyVersions(changes.Write))
 	}
 	if err != nil && ctx.Err() == nil {
-		j.Show.Note("warning: " + cluster.OneLine(err.Error()) + "; a later step tries again")
+		j.warnf("%s; a later step tries again", cluster.OneLine(err.Error()))
 	}
 	return ctx.Err()
 }
@@ -221,7 +225,7 @@ func (j *job) listInDoubt(names []cluster.FilePath) error {
 	}
 	list, err := os.ReadFile(file)
 	if !bytes.Equal(list, former) {
-		j.Show.Note(fmt.Sprintf("warning: %s may not have existed then, or had other content; see %s", cluster.Plural(len(names), "file"), file))
+		j.warnf("%s may not have existed then, or had other content; see %s", cluster.Plural(len(names), "file"), file)
 	}
 	return err
 }

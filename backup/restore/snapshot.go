@@ -224,8 +224,8 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 		w.Files = append(w.Files, f)
 	}
 	if len(vanished) > 0 {
-		h.Show.Note(fmt.Sprintf("warning: the snapshot lacks %s, such as %q, that a program has removed or renamed meanwhile; "+
-			"stop the application, and create another one", cluster.Plural(len(vanished), "file"), vanished[0]))
+		h.warnf("the snapshot lacks %s, such as %q, that a program has removed or renamed meanwhile; "+
+			"stop the application, and create another one", cluster.Plural(len(vanished), "file"), vanished[0])
 	}
 	h.WarnOfUnsaved(w.Files)
 	return nil
@@ -235,10 +235,10 @@ func (h *Host) addFiles(ctx context.Context, w *snapshotWriter) error {
 func (h *Host) warnOfUnmerged() {
 	report, _ := h.Files() // there is none without folders
 	for _, name := range report.Unmerged {
-		h.Show.Note("warning: the snapshot may lack the last files that were written on " + name + "; see 'understudy files status'")
+		h.warnf("the snapshot may lack the last files that were written on %s; see 'understudy files status'", name)
 	}
 	if report.OldCopy != "" {
-		h.Show.Note("warning: the snapshot may lack files: " + report.OldCopy)
+		h.warnf("the snapshot may lack files: %s", report.OldCopy)
 	}
 }
 

@@ -68,22 +68,22 @@ func (h *Host) checkReadable(c backup.Contents) error {
 	case !h.SkipDamaged:
 		return fmt.Errorf("%w. If the error stays when you repeat the command, add --skip-damaged to restore from the other backups", err)
 	}
-	h.Show.Note(fmt.Sprintf("warning: files may be missing or too old, because %v", err))
+	h.warnf("files may be missing or too old, because %v", err)
 	return nil
 }
 
 // warnOfCopy warns if a copy of the cluster has written to the repository.
 func (p *past) warnOfCopy(ctx context.Context) error {
 	if foreign := p.point.Foreign; len(foreign) > 0 {
-		p.Show.Note("warning: " + backups.DescribeForeign(foreign[0]))
-		p.Show.Note("warning: the database comes from this cluster, but the files may come from the copy")
+		p.warnf("%s", backups.DescribeForeign(foreign[0]))
+		p.warnf("the database comes from this cluster, but the files may come from the copy")
 		return nil
 	}
 	two, err := p.repo.TwoHistories(ctx, p.point.Database)
 	if two != "" {
-		p.Show.Note("warning: " + two)
-		p.Show.Note(fmt.Sprintf("warning: this restore follows timeline %d. For a time after the copy was booted, "+
-			"the database and the files may be the copy's", p.point.Branch.Timeline))
+		p.warnf("%s", two)
+		p.warnf("this restore follows timeline %d. For a time after the copy was booted, "+
+			"the database and the files may be the copy's", p.point.Branch.Timeline)
 	}
 	return err
 }
@@ -93,9 +93,9 @@ func (p *past) warnOfCopy(ctx context.Context) error {
 func (p *past) warnOfFuture() {
 	all := p.point.Files
 	if n := len(all) - len(backups.WithoutFuture(all, time.Now())); n > 0 {
-		p.Show.Note(fmt.Sprintf("warning: this restore ignores %s of files from the future, up to %s. "+
+		p.warnf("this restore ignores %s of files from the future, up to %s. "+
 			"If this host's clock is behind, correct it first, or you lose the newest data",
-			cluster.Plural(n, "backup"), all[len(all)-1].At.Local().Format(time.DateTime)))
+			cluster.Plural(n, "backup"), all[len(all)-1].At.Local().Format(time.DateTime))
 	}
 }
 
@@ -105,9 +105,9 @@ func (p *past) warnOfRestore() {
 	if !backups.MayBeInsideRestore(p.point.At, restored, p.point.Before) {
 		return
 	}
-	p.Show.Note("warning: an earlier restore replaced the database at " + restored.Local().Format(time.DateTime) +
-		", and may still have run at the requested time")
-	p.Show.Note("warning: you get the database from after that restore, but the files may be from before it. " +
+	p.warnf("an earlier restore replaced the database at %s, and may still have run at the requested time",
+		restored.Local().Format(time.DateTime))
+	p.warnf("you get the database from after that restore, but the files may be from before it. " +
 		"To undo that restore, use the command that it has printed, or a time before it began")
 }
 
@@ -115,7 +115,7 @@ func (p *past) warnOfRestore() {
 func (p *past) warnOfDiscarded() {
 	for _, d := range p.point.Discarded {
 		if warning := d.Warning(p.point.At); warning != "" {
-			p.Show.Note("warning: " + warning)
+			p.warnf("%s", warning)
 		}
 	}
 }
@@ -133,8 +133,8 @@ func (p *past) warnOfHeld(ctx context.Context) {
 	active, _ := p.report(ctx, view.Nodes[view.Leader.Node])
 	for _, folder := range p.folders() {
 		if slices.Contains(active.Files.Held, folder) {
-			p.Show.Note(fmt.Sprintf("warning: a removal from %[1]s is held, and a restore may miss the removed files that are newer than the last backup. "+
-				"First run 'understudy files refuse %[1]s', which brings them all back", folder))
+			p.warnf("a removal from %[1]s is held, and a restore may miss the removed files that are newer than the last backup. "+
+				"First run 'understudy files refuse %[1]s', which brings them all back", folder)
 		}
 	}
 }
@@ -178,12 +178,12 @@ func (p *past) database(ctx context.Context, pg *pgrepl.Server, dir string, next
 func (p *past) handleSubscriptions(ctx context.Context, scratch *pgrepl.Scratch, names []string) error {
 	const guide = `see "If the database uses logical replication" in docs/guides/restore.md`
 	for _, name := range names {
-		p.Show.Note("warning: the subscription " + cluster.OneLine(name) + " will lack the changes that it has received since that time; " + guide)
+		p.warnf("the subscription %s will lack the changes that it has received since that time; %s", cluster.OneLine(name), guide)
 	}
 	if len(names) == 0 || p.Registry != nil {
 		return nil
 	}
-	p.Show.Note("warning: all subscriptions come back disabled, because another host may still use their slots")
+	p.warnf("all subscriptions come back disabled, because another host may still use their slots")
 	return scratch.DisableSubscriptions(ctx)
 }
 
@@ -222,21 +222,21 @@ func (p *past) recover(ctx context.Context, pg *pgrepl.Server, dir string, next 
 		p.Show.Note("the last commit in it is from " + got.LastCommit.Local().Format("2006-01-02 15:04:05.000"))
 	}
 	if err == nil && got.ByLSN {
-		p.Show.Note("warning: a clock was wrong, so the database ends where the backup of files found it; " +
+		p.warnf("a clock was wrong, so the database ends where the backup of files found it; " +
 			"later commits are missing, normally those of one second")
 	}
 	if err == nil && got.OutOfWAL && p.point.Before.Unarchived {
-		p.Show.Note("warning: the archive ends before the backup of files; later commits are missing, and rows may refer to files that are gone")
+		p.warnf("the archive ends before the backup of files; later commits are missing, and rows may refer to files that are gone")
 	} else if err == nil && got.OutOfWAL {
-		p.Show.Note("warning: the archive ends or has a gap before the next commit; if there were more commits before the requested time, they are missing")
+		p.warnf("the archive ends or has a gap before the next commit; if there were more commits before the requested time, they are missing")
 	}
 	if err == nil && len(got.HalfDropped) > 0 {
-		p.Show.Note("warning: DROP DATABASE had begun by that time for " + cluster.OneLine(strings.Join(got.HalfDropped, ", ")) +
-			"; to get it back, choose an earlier time")
+		p.warnf("DROP DATABASE had begun by that time for %s; to get it back, choose an earlier time",
+			cluster.OneLine(strings.Join(got.HalfDropped, ", ")))
 	}
 	if err == nil && len(got.MissingLocales) > 0 {
-		p.Show.Note("warning: this host lacks the locale " + cluster.OneLine(strings.Join(got.MissingLocales, ", ")) +
-			", so PostgreSQL refuses sessions in the databases that use it; run 'sudo dpkg-reconfigure locales', and restart PostgreSQL")
+		p.warnf("this host lacks the locale %s, so PostgreSQL refuses sessions in the databases that use it; "+
+			"run 'sudo dpkg-reconfigure locales', and restart PostgreSQL", cluster.OneLine(strings.Join(got.MissingLocales, ", ")))
 	}
 	return scratch, got, err
 }
@@ -314,8 +314,8 @@ func (p *past) allVersions(ctx context.Context) (backups.Versions, error) {
 	joined := backups.JoinedManagers(view, events)
 	all.Kept, all.Reach = append(p.versions(ctx, view), staged...), backups.VersionsReach(view, joined, p.point.At, time.Now())
 	if !all.Reach && len(joined) > 0 && len(all.Folders) > 0 && p.point.Before.ID != p.point.After.ID {
-		p.Show.Note("warning: " + strings.Join(joined, " and ") + " joined after that time, so versions of files may be missing. " +
-			"A file that came and went between two backups may then be left out; a consistent point avoids that")
+		p.warnf("%s joined after that time, so versions of files may be missing. "+
+			"A file that came and went between two backups may then be left out; a consistent point avoids that", strings.Join(joined, " and "))
 	}
 	return all, nil
 }
@@ -325,8 +325,8 @@ func (p *past) allVersions(ctx context.Context) (backups.Versions, error) {
 func (p *past) warnOfLostVersions() {
 	files := slices.DeleteFunc(slices.Clone(p.unkept), backup.MatchIgnored(append(p.ignored(), backup.IgnoredBy(p.Host.Host))))
 	if len(files) > 0 {
-		p.Show.Note(fmt.Sprintf("warning: the managers lack the versions of %s, such as %q. So the restore may leave out files "+
-			"that were created between two backups; a consistent point avoids that", cluster.Plural(len(files), "file"), files[0].Path))
+		p.warnf("the managers lack the versions of %s, such as %q. So the restore may leave out files "+
+			"that were created between two backups; a consistent point avoids that", cluster.Plural(len(files), "file"), files[0].Path)
 	}
 }
 
@@ -374,7 +374,7 @@ func (p *past) withVanished(ctx context.Context, before backups.Listing, version
 	}
 	earlier, err := p.list(ctx, previous)
 	if err != nil {
-		p.Show.Note(fmt.Sprintf("warning: files that were removed during the backup may be missing, because the previous one cannot be read: %v", err))
+		p.warnf("files that were removed during the backup may be missing, because the previous one cannot be read: %v", err)
 		return before
 	}
 	return backups.WithVanished(before, versions.WithoutKept(earlier), p.folders())
@@ -426,7 +426,7 @@ func (p *past) versions(ctx context.Context, view cluster.View) (all []cluster.F
 			kept, err := p.Peers.FileVersions(try, view.Nodes[name], folder)
 			cancel()
 			if all = append(all, sanitizeVersions(name, folder, kept)...); err != nil {
-				p.Show.Note(fmt.Sprintf("warning: files that only %s has kept are left out: %v", name, err))
+				p.warnf("files that only %s has kept are left out: %v", name, err)
 				break
 			}
 		}

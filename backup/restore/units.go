@@ -3,7 +3,6 @@ package restore
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/understudy-ha/understudy/configsync"
@@ -33,7 +32,7 @@ func (j *job) reloadUnits(ctx context.Context) error {
 		err := configsync.Load(try, j.Units(), unit, j.Config.Etc)
 		cancel()
 		if err != nil && !errors.Is(err, services.ErrUnknownUnit) {
-			j.Show.Note(fmt.Sprintf("warning: %s may still use the former configuration; reload or restart it: %v", unit, err))
+			j.warnf("%s may still use the former configuration; reload or restart it: %v", unit, err)
 		}
 	}
 	return ctx.Err()
