@@ -23,6 +23,8 @@ type Vitals struct {
 	EtcPaths map[string][]string `json:"etc_paths,omitempty"`
 	// StatusPort is the port of status.listen in understudy.yaml now, or 0 if that is unknown.
 	StatusPort int `json:"status_port,omitempty"`
+	// Ports are those with which the node has joined, as membership.json has them.
+	Ports Ports `json:"ports,omitzero"`
 
 	// UnreadableKey names a file in cluster-ssl without which a daemon could not start again.
 	UnreadableKey string `json:"unreadable_key,omitempty"`

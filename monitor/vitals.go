@@ -51,7 +51,7 @@ func (v *vitals) publish(hasConsul bool, n *notifier) {
 		StateLost: v.stateLost(), RaftLost: v.raftLost(), Disks: v.disks(), KeptWrites: v.keptWrites(),
 		TookOverIn: n.local.get().TookOverIn, UnitsRefused: v.unitsRefused.Load(), RaftBehind: v.raftBehind.Load()}
 	v.last.Folders, v.last.ConfigProblem = v.readConfig()
-	v.last.Jobs, v.last.FullTempDirs = v.jobs(), v.fullTempDirs()
+	v.last.Jobs, v.last.FullTempDirs, v.last.Ports = v.jobs(), v.fullTempDirs(), v.host.Record.Node.Ports
 	if v.conf != nil {
 		v.last.StatusPort, v.last.EtcPaths = v.conf.StatusPort(), etcPathsOf(*v.conf)
 	}

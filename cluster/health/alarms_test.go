@@ -179,6 +179,8 @@ var alarmCases = []struct {
 	{"warning jobs a", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Problem = "no runner answers" }},
 	{"warning jobs b", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.Jobs.Declared = "only on a" }},
 	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Ports.Status, b.Report.Vitals.StatusPort = 8008, 9008 }},
+	{"warning config b", func(_ *Snapshot, _, b *Node) { b.Ports.Postgres, b.Report.Vitals.Ports.Postgres = 8008, 5432 }},
+	{"", func(_ *Snapshot, _, b *Node) { b.Ports.Postgres = 5432; b.Report.Vitals.Ports = b.Ports }},
 	{"warning channel", func(_ *Snapshot, a, _ *Node) { a.Report.Vitals.ChannelProblem = "mail: refused" }},
 	{"warning paused", func(s *Snapshot, _, _ *Node) { s.View.Info.Paused, s.View.Leader.Held = &cluster.Pause{}, false }},
 	{"warning daemon b", func(_ *Snapshot, _, b *Node) { b.Report.Vitals.RaftBehind = true }},

@@ -84,7 +84,7 @@ func (j *judge) storage(n Node) {
 	}
 }
 
-// configFile reports problems of understudy.yaml that would show only later.
+// configFile reports problems of understudy.yaml and of the ports that would show only later.
 func (j *judge) configFile(n Node) {
 	v := n.Report.Vitals
 	if v.ConfigProblem != "" {
@@ -96,6 +96,10 @@ func (j *judge) configFile(n Node) {
 		j.add(Config, n.Name, Warning, "Change the port back, and restart understudy-handler-runner there. Or remove the node, and join it again.",
 			"status.listen on %s has the port %d, but haproxy-config and redirects use %d, so clients may not reach that node while it is active",
 			n.Name, v.StatusPort, n.Ports.Status).addCauses("status.listen")
+	}
+	if v.Ports != (cluster.Ports{}) && v.Ports != n.Ports {
+		j.add(Config, n.Name, Warning, `Somebody has changed that key. See "A witness that was taken over" in docs/explanation/security.md.`,
+			"understudy/nodes/%s in Consul has other ports than that node has joined with, so the others may not reach it", n.Name).addCauses("ports")
 	}
 }
 
