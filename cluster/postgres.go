@@ -95,6 +95,15 @@ type Downstream struct {
 	Replayed wal.LSN
 }
 
+// CloneName is the name under which a clone streams WAL. A clone reports what it has flushed, so
+// under its node's name it would confirm commits.
+const CloneName = "understudy clone"
+
+// IsCloned reports whether some node clones this primary now.
+func (db Database) IsCloned() bool {
+	return slices.ContainsFunc(db.Standbys, func(s Downstream) bool { return s.Name == CloneName })
+}
+
 // FlushedUpTo returns the sorted names of the standbys that have flushed WAL up to lsn.
 func (db Database) FlushedUpTo(lsn wal.LSN) []string {
 	var names []string

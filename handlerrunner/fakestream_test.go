@@ -57,7 +57,7 @@ func (p *fakePG) standbys() (out []cluster.Downstream) {
 		if s := p.h.w.hosts[name].pg; s.source() == p {
 			out = append(out, cluster.Downstream{Name: name, Flushed: s.lsn(), Replayed: s.lsn()})
 		} else if s.cloning && !s.h.dead {
-			out = append(out, cluster.Downstream{Name: "understudy clone", Flushed: p.lsn()})
+			out = append(out, cluster.Downstream{Name: cluster.CloneName, Flushed: p.lsn()})
 		}
 	}
 	return out

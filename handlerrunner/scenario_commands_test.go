@@ -81,14 +81,6 @@ func (w *world) do(words []string) error {
 	return err
 }
 
-// setDuration returns a command that parses its argument into a field of the host.
-func setDuration(field func(*host) *time.Duration) func(*world, *host, []string) error {
-	return func(_ *world, h *host, args []string) (err error) {
-		*field(h), err = time.ParseDuration(args[0])
-		return err
-	}
-}
-
 // slowCommands are the commands that take time.
 var slowCommands = map[string]func(*world, *host, []string) error{
 	"kill-handler": func(_ *world, h *host, _ []string) error { h.killHandler(); return nil },
@@ -336,6 +328,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"slow-export":        setDuration(func(h *host) *time.Duration { return &h.pg.slowExport }),
 	"commit-at-stop":     func(_ *world, h *host, _ []string) error { h.units.commitsAtStop = true; return nil },
 	"hang-clone":         func(_ *world, h *host, _ []string) error { h.pg.cloneHangs = true; return nil },
+	"join-clones":        func(_ *world, h *host, args []string) error { h.pg.cloning = args[0] == "on"; return nil },
 	"promote-by-hand":    func(_ *world, h *host, _ []string) error { h.pg.endRecovery(); return nil },
 	"answer-takes":       setDuration(func(h *host) *time.Duration { return &h.answerTakes }),
 	"files-take":         setDuration(func(h *host) *time.Duration { return &h.filesTake }),

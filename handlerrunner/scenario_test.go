@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 )
 
 var update = flag.Bool("update", false, "rewrite the transcripts in testdata/*.txt")
@@ -76,6 +77,14 @@ func play(t *testing.T, text string) string {
 		out.WriteString(line)
 	}
 	return out.String()
+}
+
+// setDuration returns a command that parses its argument into a field of the host.
+func setDuration(field func(*host) *time.Duration) func(*world, *host, []string) error {
+	return func(_ *world, h *host, args []string) (err error) {
+		*field(h), err = time.ParseDuration(args[0])
+		return err
+	}
 }
 
 // end stops everything, so that the bubble can close.

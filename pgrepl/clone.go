@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/command"
 )
 
@@ -114,9 +115,8 @@ func (u *systemUser) isUnusedClone(dir string) bool {
 	return strings.Contains(string(label), "\nLABEL: "+copyApp+"\n")
 }
 
-// copyApp is the label and the application_name of a base backup. A base backup reports what it has
-// flushed, so under the node's name it would confirm commits.
-const copyApp = "understudy clone"
+// copyApp is the label and the application_name of a base backup.
+const copyApp = cluster.CloneName
 
 // progressLine matches the progress reports of pg_basebackup and pg_rewind.
 var progressLine = regexp.MustCompile(`^\d+/\d+ kB \(`)

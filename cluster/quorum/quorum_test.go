@@ -168,6 +168,19 @@ func TestNarrow(t *testing.T) {
 	}
 }
 
+func TestIsWorthWaitingForAJoin(t *testing.T) {
+	want := cluster.Quorum{Members: []string{"b", "c", "d"}, K: 2}
+	if !IsWorthWaiting(want, 2, want.Members, nil, true) {
+		t.Error("the winner does not wait for the clone of a join")
+	}
+	if IsWorthWaiting(want, 2, []string{"b", "c"}, nil, true) {
+		t.Error("the winner waits for the clone of a removed node")
+	}
+	if IsWorthWaiting(want, 2, want.Members, []cluster.Report{{}}, true) {
+		t.Error("the winner waits for a clone whose node reports no progress")
+	}
+}
+
 func TestIsWorthWaiting(t *testing.T) {
 	pair := cluster.Quorum{Members: []string{"b"}, K: 1}
 	trio := cluster.Quorum{Members: []string{"b", "c"}, K: 1}
@@ -186,7 +199,7 @@ func TestIsWorthWaiting(t *testing.T) {
 		{"the only standby was replaced", pair, []string{"c"}, nil, false},
 		{"the only standby was removed", pair, nil, nil, false},
 	} {
-		if got := IsWorthWaiting(c.quorum, 2, c.others, c.missing); got != c.want {
+		if got := IsWorthWaiting(c.quorum, 2, c.others, c.missing, false); got != c.want {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
 		}
 	}
