@@ -89,7 +89,7 @@ func (d *DataDir) countSlots() (all, foreign int) {
 // slotsForUsSQL is how many slots a standby has room for, besides those of others. It must not
 // count more foreign slots than countSlots does, or the standby would restart again and again.
 const slotsForUsSQL = `case when r then current_setting('max_replication_slots')::int
-	- (select count(*) from pg_replication_slots where not starts_with(slot_name, '` + slotPrefix + `')) else 0 end`
+	- (select count(*) from pg_replication_slots where not temporary and not starts_with(slot_name, '` + slotPrefix + `')) else 0 end`
 
 // neededSlots returns how many slots an active node needs: one for each other manager, and
 // archiveSlot. It returns zero if it cannot read the list of managers.

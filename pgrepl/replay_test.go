@@ -96,6 +96,17 @@ func TestLimitIsRaisedToTheNumberOfManagers(t *testing.T) {
 	a.sql(t, `select pg_create_physical_replication_slot('feed' || i)
 		from generate_series(2, current_setting('max_replication_slots')::int) i`)
 	restart("the slots of others")
+
+	// A restart would drop these, and so raise nothing.
+	c, err := pgx.Connect(ctx, a.DSN())
+	must(t, err)
+	defer c.Close(ctx)
+	_, err = c.Exec(ctx, `select pg_create_physical_replication_slot('backup' || i, temporary => true)
+		from generate_series(1, current_setting('max_replication_slots')::int - (select count(*) from pg_replication_slots)) i`)
+	must(t, err)
+	if limit := a.Monitor.Observe(ctx).LowLimit; limit != "" {
+		t.Errorf("with temporary slots, LowLimit is %s, want it empty", limit)
+	}
 }
 
 // The replay of DROP DATABASE waits for every session, however long. A session does not react while
