@@ -92,14 +92,13 @@ func (j *judge) configFile(n Node) {
 			"'understudy doctor' there names an invalid line or a missing drop-in.",
 			"understudy.yaml on %s %s, so the daemons would not work after a restart", n.Name, v.ConfigProblem).addCauses("understudy.yaml")
 	}
-	if n.Kind == cluster.Manager && v.StatusPort != 0 && v.StatusPort != n.Ports.Status {
-		j.add(Config, n.Name, Warning, "Change the port back, and restart understudy-handler-runner there. Or remove the node, and join it again.",
-			"status.listen on %s has the port %d, but haproxy-config and redirects use %d, so clients may not reach that node while it is active",
-			n.Name, v.StatusPort, n.Ports.Status).addCauses("status.listen")
-	}
 	if v.Ports != (cluster.Ports{}) && v.Ports != n.Ports {
 		j.add(Config, n.Name, Warning, `Somebody has changed that key. See "A witness that was taken over" in docs/explanation/security.md.`,
 			"understudy/nodes/%s in Consul has other ports than that node has joined with, so the others may not reach it", n.Name).addCauses("ports")
+	} else if n.Kind == cluster.Manager && v.StatusPort != 0 && v.StatusPort != n.Ports.Status {
+		j.add(Config, n.Name, Warning, "Change the port back, and restart understudy-handler-runner there. Or remove the node, and join it again.",
+			"status.listen on %s has the port %d, but haproxy-config and redirects use %d, so clients may not reach that node while it is active",
+			n.Name, v.StatusPort, n.Ports.Status).addCauses("status.listen")
 	}
 }
 
