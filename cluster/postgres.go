@@ -99,9 +99,14 @@ type Downstream struct {
 // under its node's name it would confirm commits.
 const CloneName = "understudy clone"
 
-// IsCloned reports whether some node clones this primary now.
-func (db Database) IsCloned() bool {
-	return slices.ContainsFunc(db.Standbys, func(s Downstream) bool { return s.Name == CloneName })
+// Clones returns how many nodes clone this primary now.
+func (db Database) Clones() (n int) {
+	for _, s := range db.Standbys {
+		if s.Name == CloneName {
+			n++
+		}
+	}
+	return n
 }
 
 // FlushedUpTo returns the sorted names of the standbys that have flushed WAL up to lsn.

@@ -279,7 +279,7 @@ func (p *promoter) watchProgress(ctx context.Context, view cluster.View, want cl
 			}
 			cancel()
 		}
-		if quorum.IsWorthWaiting(want, view.Elected.Epoch, p.otherManagers(p.view.get()), reports, p.db.cached().IsCloned()) {
+		if quorum.IsWorthWaiting(want, view.Elected.Epoch, p.otherManagers(p.view.get()), reports, p.db.cached()) {
 			p.db.replay.restartTimeout()
 		}
 	}

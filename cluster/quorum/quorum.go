@@ -74,16 +74,19 @@ func RemovalStopsCommits(v cluster.View, name string, working []string) bool {
 
 // IsWorthWaiting reports whether the winner of an epoch should keep waiting for the standbys of
 // want. others are the other managers now. missing has the reports of those standbys that answer
-// and do not have the new timeline yet. isCloned says that some node clones the winner.
+// and do not have the new timeline yet. db is the winner's database.
 //
 // Giving up aborts a rewind or a clone, so it waits for any standby that makes progress. Otherwise
 // an election may help: another node may reach more standbys, or have a minority's database that is
 // to be kept. But none helps while nobody answers and the others are too few to serve alone.
 //
-// A clone without a report belongs to a join, which starts the daemons only afterwards.
-func IsWorthWaiting(want cluster.Quorum, epoch cluster.Epoch, others []string, missing []cluster.Report, isCloned bool) bool {
+// A clone without a report belongs to a join, which starts the daemons only afterwards. It is worth
+// waiting for if it completes the quorum.
+func IsWorthWaiting(want cluster.Quorum, epoch cluster.Epoch, others []string, missing []cluster.Report, db cluster.Database) bool {
 	if len(missing) == 0 {
-		return (isCloned || len(others) <= want.K) && slices.Equal(union(others, nil), want.Members)
+		streaming := slices.DeleteFunc(db.FlushedUpTo(0), func(name string) bool { return !slices.Contains(want.Members, name) })
+		cloneSuffices := db.Clones() > 0 && len(streaming)+db.Clones() >= want.K
+		return (cloneSuffices || len(others) <= want.K) && slices.Equal(union(others, nil), want.Members)
 	}
 	return slices.ContainsFunc(missing, func(r cluster.Report) bool { return r.ProgressIn == epoch })
 }

@@ -170,13 +170,17 @@ func TestNarrow(t *testing.T) {
 
 func TestIsWorthWaitingForAJoin(t *testing.T) {
 	want := cluster.Quorum{Members: []string{"b", "c", "d"}, K: 2}
-	if !IsWorthWaiting(want, 2, want.Members, nil, true) {
+	db := cluster.Database{Standbys: []cluster.Downstream{{Name: cluster.CloneName}, {Name: "b"}}}
+	if IsWorthWaiting(want, 2, want.Members, nil, cluster.Database{Standbys: db.Standbys[:1]}) {
+		t.Error("the winner waits for a clone that does not complete the quorum")
+	}
+	if !IsWorthWaiting(want, 2, want.Members, nil, db) {
 		t.Error("the winner does not wait for the clone of a join")
 	}
-	if IsWorthWaiting(want, 2, []string{"b", "c"}, nil, true) {
+	if IsWorthWaiting(want, 2, []string{"b", "c"}, nil, db) {
 		t.Error("the winner waits for the clone of a removed node")
 	}
-	if IsWorthWaiting(want, 2, want.Members, []cluster.Report{{}}, true) {
+	if IsWorthWaiting(want, 2, want.Members, []cluster.Report{{}}, db) {
 		t.Error("the winner waits for a clone whose node reports no progress")
 	}
 }
@@ -199,7 +203,7 @@ func TestIsWorthWaiting(t *testing.T) {
 		{"the only standby was replaced", pair, []string{"c"}, nil, false},
 		{"the only standby was removed", pair, nil, nil, false},
 	} {
-		if got := IsWorthWaiting(c.quorum, 2, c.others, c.missing, false); got != c.want {
+		if got := IsWorthWaiting(c.quorum, 2, c.others, c.missing, cluster.Database{}); got != c.want {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
 		}
 	}
