@@ -6,6 +6,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/node"
@@ -61,6 +62,18 @@ func TestNoActiveNodeInARestore(t *testing.T) {
 	_, err := active(cluster.View{Info: &cluster.Info{Restore: &cluster.Restore{Node: "b", Step: cluster.RestoreDatabase}}})
 	if !errors.Is(err, errNoActive) || strings.Contains(err.Error(), "resume") || !strings.Contains(err.Error(), "'understudy restore --yes' on b") {
 		t.Error(err)
+	}
+}
+
+// Only the restoring node can continue without --at, and 'latest' may have the mistake by then.
+func TestStatusSaysHowToRepeatALostRestore(t *testing.T) {
+	var out strings.Builder
+	to := time.Date(2026, 12, 24, 17, 0, 0, 0, time.FixedZone("CET", 3600))
+	printStatus(&out, clusterStatus{Restore: &cluster.Restore{Node: "b", To: to}})
+	for _, want := range []string{"'understudy restore --yes' on b", "'understudy restore --at 2026-12-24T16:00:00Z --yes' on another manager"} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("%q is missing in:\n%s", want, &out)
+		}
 	}
 }
 

@@ -87,7 +87,9 @@ func printStatus(w io.Writer, s clusterStatus) {
 			formatTime(s.Paused.At), s.Paused.By)
 	}
 	if r := s.Restore; r != nil {
-		fmt.Fprintf(w, "services  %s; if no command runs there, continue with 'understudy restore --yes'\n", r)
+		fmt.Fprintf(w, "services  %s; if that was interrupted, run 'understudy restore --yes' on %s\n", r, r.Node)
+		fmt.Fprintf(w, "          if %s is lost, run 'understudy restore --at %s --yes' on another manager\n",
+			r.Node, r.To.UTC().Format(time.RFC3339Nano))
 	} else if m := s.Maintenance; m != nil {
 		fmt.Fprintf(w, "services  %s since %s, by %s; 'understudy cluster maintenance off' ends it\n", m, formatTime(m.At), m.By)
 	}
