@@ -21,23 +21,28 @@ func TestScheduleThatSkipsWaitsForCommits(t *testing.T) {
 		execute(t, n.db, "alter system set "+setting)
 		execute(t, n.db, "select pg_reload_conf()")
 	}
-	set("synchronous_commit = local")
-	set("synchronous_standby_names = 'away'")
 	d := n.newTerm(ctx, t)
 	must(t, d.queue.Advance(ctx, job.Name, time.Now().Add(-time.Hour), false))
-	set("synchronous_commit = on")
 	pool, err := pgxpool.NewWithConfig(ctx, n.poolConfig(t))
 	must(t, err)
 	defer pool.Close()
+	waitForBlocked := func(commits int) (isAdded bool) {
+		must(t, wait.Until(ctx, 20*time.Millisecond, func() (bool, error) {
+			var blocked int
+			err := pool.QueryRow(ctx, `select (select count(*) from pg_stat_activity where wait_event = 'SyncRep'), is_called
+				from river_job_id_seq`).Scan(&blocked, &isAdded)
+			return blocked >= commits || isAdded, err
+		}))
+		return isAdded
+	}
+
+	// A reload takes effect a little later. Once one commit waits, all do.
+	set("synchronous_standby_names = 'away'")
+	go wait.Until(ctx, 20*time.Millisecond, func() (bool, error) { return false, d.queue.WaitForCommit(ctx) })
+	waitForBlocked(1)
 
 	go d.schedule(ctx, *job)
-	var isAdded bool
-	must(t, wait.Until(ctx, 20*time.Millisecond, func() (waits bool, err error) {
-		err = pool.QueryRow(ctx, `select exists (select from pg_stat_activity where wait_event = 'SyncRep'), is_called
-			from river_job_id_seq`).Scan(&waits, &isAdded)
-		return waits || isAdded, err
-	}))
-	if isAdded {
+	if waitForBlocked(2) {
 		t.Error("the job was added while commits wait")
 	}
 	set("synchronous_standby_names = ''")
