@@ -95,8 +95,8 @@ type Downstream struct {
 	Replayed wal.LSN
 }
 
-// CloneName is the name under which a clone streams WAL. A clone reports what it has flushed, so
-// under its node's name it would confirm commits.
+// CloneName is a clone's backup label, and the name under which it streams WAL. A clone reports
+// what it has flushed, so under its node's name it would confirm commits.
 const CloneName = "understudy clone"
 
 // Clones returns how many nodes clone this primary now.

@@ -112,11 +112,8 @@ func (cp *Copier) removeLeftovers(temp, systemID string) error {
 // backup_label before it replays any WAL.
 func (u *systemUser) isUnusedClone(dir string) bool {
 	label, _ := u.ReadFile(filepath.Join(dir, "backup_label"))
-	return strings.Contains(string(label), "\nLABEL: "+copyApp+"\n")
+	return strings.Contains(string(label), "\nLABEL: "+cluster.CloneName+"\n")
 }
-
-// copyApp is the label and the application_name of a base backup.
-const copyApp = cluster.CloneName
 
 // progressLine matches the progress reports of pg_basebackup and pg_rewind.
 var progressLine = regexp.MustCompile(`^\d+/\d+ kB \(`)
@@ -124,8 +121,8 @@ var progressLine = regexp.MustCompile(`^\d+/\d+ kB \(`)
 // copyFrom takes a base backup into temp and durably marks it as a standby.
 func (cp *Copier) copyFrom(ctx context.Context, from Upstream, temp string, src source, progress func(string)) error {
 	progress(fmt.Sprintf("copying up to %s from %s", megabytes(src.size), from))
-	argv := []string{cp.cfg.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + cp.cfg.conninfo(from, setting{"application_name", copyApp}),
-		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--label=" + copyApp,
+	argv := []string{cp.cfg.bin("pg_basebackup"), "--pgdata=" + temp, "--dbname=" + cp.cfg.conninfo(from, setting{"application_name", cluster.CloneName}),
+		"--wal-method=stream", "--slot=" + SlotName(from.FencingToken, cp.cfg.NodeName), "--label=" + cluster.CloneName,
 		"--checkpoint=fast", "--progress", "--no-password",
 		"--no-manifest"} // the source would build it in a temporary file, which temp_file_limit may forbid
 	if rate := cp.cfg.CloneMBPerSecond; rate > 0 {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
 	"github.com/understudy-ha/understudy/pgrepl/pinned"
@@ -65,7 +66,7 @@ func (cp *Copier) Rewind(ctx context.Context, from Upstream, progress func(strin
 		return err
 	}
 	argv := []string{cp.cfg.bin("pg_rewind"), "--target-pgdata=" + cp.cfg.DataDir, "--config-file=" + cp.cfg.ConfigFile,
-		"--source-server=" + cp.cfg.conninfo(from, setting{"dbname", "postgres"}, setting{"application_name", copyApp}), "--progress"}
+		"--source-server=" + cp.cfg.conninfo(from, setting{"dbname", "postgres"}, setting{"application_name", cluster.CloneName}), "--progress"}
 	progress("rewinding to " + from.String())
 	idle, sameTimeline, lacksWAL := false, false, false
 	line := func(text string) {
