@@ -153,5 +153,6 @@ func (m *member) waitUntilActive(ctx context.Context, target string) error {
 	case ctx.Err() != nil:
 		return fmt.Errorf("%s was elected, but is not active yet: %w; see 'understudy cluster nodes list'", target, ctx.Err())
 	}
-	return fmt.Errorf("%s was elected instead of %s: %s", last.Elected.Node, target, last.Elected.Reason)
+	return fmt.Errorf("%s was elected but failed to take over, so %s was elected next; "+
+		"'understudy cluster events --since 10m' says why", target, last.Elected.Node)
 }
