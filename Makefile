@@ -74,7 +74,7 @@ e2e: build package ## the life of a cluster on whole machines, from git clone to
 	@packaging/setup test
 	$(GO) test -v -count=1 -parallel 2 -timeout 35m ./test/hosts -skip '^(TestMajorUpgrade|TestIPv6|TestJobs|TestAccidents)' -package $(DIST)/understudy_*.deb -report $(BIN)/e2e \
 	2>&1 | tee $(BIN)/e2e.log; ended=$${PIPESTATUS[0]}; \
-	if [ $$ended != 0 ]; then echo "what failed:"; grep -E -A 15 -m 3 '_test\.go:[0-9]+: |^panic: ' $(BIN)/e2e.log | cut -c 1-300; fi; exit $$ended
+	if [ $$ended != 0 ]; then echo "what failed:"; grep -E -A 25 -m 3 '_test\.go:[0-9]+: |^panic: ' $(BIN)/e2e.log | cut -c 1-300; fi; exit $$ended
 	@cat $(BIN)/e2e.txt $(BIN)/e2e-redmine.txt
 
 e2e-admin: build ## an administrator's rare tasks: new keys, interrupted joins, teardown, snapshots, packages, Docker; slow tests of Consul's edits (as root)

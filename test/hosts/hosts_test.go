@@ -35,6 +35,8 @@ func TestHosts(t *testing.T) {
 	rest, err := h.Install(ctx)
 	must(t, err)
 	h.checkAdopted()
+	// Beside TestRedmine, the machine can stall for longer than the default lease.
+	h.setOnMembers("check_ttl_multiplier=3")
 	at := 0
 	for at < len(rest) && !strings.Contains(rest[at].Text, "nodes remove") {
 		at++
@@ -49,6 +51,7 @@ func TestHosts(t *testing.T) {
 	busy.Lock()
 	defer busy.Unlock()
 	h.bootAll()
+	h.setOnMembers("check_ttl_multiplier=")
 	h.injectFaults()
 	if h.healthy().Active != "alpha" { // the guides assume this from here on
 		h.script("beta", "sudo understudy cluster set-active alpha")
@@ -77,7 +80,7 @@ func newHosts(t *testing.T, o Options) *testCluster {
 	h := &testCluster{t, hosts}
 	t.Cleanup(func() {
 		if t.Failed() {
-			h.log(latestLogs(hosts))
+			h.log(latestEvents(hosts) + latestLogs(hosts)) // "make e2e" repeats the first lines
 		}
 		if err := h.Close(); err != nil {
 			t.Error(err)
@@ -136,6 +139,14 @@ func (h *testCluster) healthyAfter(before rig.Status) rig.Status {
 	s, err := h.Healthy(h.t.Context(), before)
 	must(h.t, err)
 	return s
+}
+
+// setOnMembers sets options for each member, because the guides reset those of the cluster.
+func (h *testCluster) setOnMembers(options string) {
+	h.t.Helper()
+	for _, name := range docs.Members {
+		h.script(name, "sudo understudy cluster nodes update "+name+" --options "+options)
+	}
 }
 
 // followReadme follows the README on a fresh machine.

@@ -47,6 +47,19 @@ func newTrial(h *testCluster) *trial {
 	return &trial{testCluster: h, client: client, blocks: blocks}
 }
 
+// latestEvents returns the cluster's last events, from the first member that answers.
+func latestEvents(h *Hosts) string {
+	for _, name := range docs.Members {
+		if h.ByName[name] == nil {
+			continue
+		}
+		if out, err := h.Script(context.Background(), name, "sudo understudy cluster events | tail --lines 20"); err == nil {
+			return out
+		}
+	}
+	return ""
+}
+
 // latestLogs returns the end of Redmine's and understudy's logs on each machine.
 func latestLogs(h *Hosts) (logs string) {
 	for name := range h.ByName {
