@@ -53,6 +53,18 @@ func TestHookThatFailsOrHangs(t *testing.T) {
 	}
 }
 
+func TestHookThatLeavesAChildSucceeds(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "hook")
+	// The child keeps the hook's output open, and ends when nobody reads that.
+	if err := os.WriteFile(path, []byte("#!/bin/sh\nwhile echo; do sleep 0.1; done &\n"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	hook := All(config.Alerts{Hooks: []string{path}, HookTimeout: time.Hour}, slog.New(slog.DiscardHandler))[0]
+	if err := hook.Send(t.Context(), alert.Message{Events: []alert.Notice{{Name: alert.Test}}}); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestErrorOfAWebhookHidesItsURL(t *testing.T) {
 	c := All(config.Alerts{Webhooks: []config.Webhook{{URL: "http://127.0.0.1:1/s3cret"}}}, nil)[0]
 	if err := c.Send(t.Context(), alert.Message{}); err == nil || strings.Contains(c.Name+err.Error(), "s3cret") {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os/exec"
@@ -57,7 +58,9 @@ func (h hook) run(ctx context.Context, clusterID string, n alert.Notice) (failur
 	if err := command.Start(); err != nil {
 		return nil, err
 	}
-	failure = command.Wait()
+	if failure = command.Wait(); errors.Is(failure, exec.ErrWaitDelay) {
+		failure = nil // it has succeeded, and left a child that keeps its output open
+	}
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
