@@ -35,7 +35,7 @@ func writeProgress(parent string, p jobs.Progress) (dir string, err error) {
 
 // readProgress returns the regular files below a directory.
 func readProgress(dir string) (jobs.Progress, error) {
-	p, entries := jobs.Progress{}, 0
+	p, entries := jobs.Progress{}, -1 // dir itself does not count
 	return p, fs.WalkDir(os.DirFS(dir), ".", func(name string, entry fs.DirEntry, err error) error {
 		if entries++; entries > jobs.MaxProgressEntries {
 			return errors.New("the directory has too many entries")
