@@ -21,7 +21,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/wait"
-	jobexecutor "github.com/understudy-ha/understudy/jobrunner/executor"
+	"github.com/understudy-ha/understudy/jobrunner/executor"
 	"github.com/understudy-ha/understudy/jobrunner/queue"
 	"github.com/understudy-ha/understudy/node/config"
 	"github.com/understudy-ha/understudy/node/deadman"
@@ -175,7 +175,7 @@ func TestHousekeepingIsNoWrite(t *testing.T) {
 // replacedExecutor runs an attempt until it has got a longer lease. Then the orders go to the next
 // executor, as they do when job-runner restarts with another user for the job.
 type replacedExecutor struct {
-	next *jobexecutor.Executor
+	next *executor.Executor
 
 	mu          sync.Mutex
 	first, last time.Duration // the ends of the attempt's leases
@@ -202,7 +202,7 @@ func (e *replacedExecutor) Attempt(ctx context.Context, o jobs.Order) (r jobs.Re
 func TestUnknownAttemptKeepsItsLease(t *testing.T) {
 	t.Parallel()
 	n := newActiveNode(t, "127.71.15.22", "true", true)
-	e := &replacedExecutor{next: jobexecutor.New(n.host.Config.Jobs.Find, t.TempDir(), "")}
+	e := &replacedExecutor{next: executor.New(n.host.Config.Jobs.Find, t.TempDir(), "")}
 	n.useExecutor(t, e)
 	defer e.next.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -285,7 +285,7 @@ func TestJobWaitsForAValidConfiguration(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	loading, loaded := make(chan struct{}, 100), make(chan error)
-	e := jobexecutor.New(func(string) (config.Job, error) {
+	e := executor.New(func(string) (config.Job, error) {
 		loading <- struct{}{}
 		return n.host.Config.Jobs[0], <-loaded
 	}, t.TempDir(), "")

@@ -20,7 +20,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster/jobs"
 	"github.com/understudy-ha/understudy/cluster/wal"
 	"github.com/understudy-ha/understudy/internal/command"
-	jobexecutor "github.com/understudy-ha/understudy/jobrunner/executor"
+	"github.com/understudy-ha/understudy/jobrunner/executor"
 	"github.com/understudy-ha/understudy/jobrunner/queue"
 	"github.com/understudy-ha/understudy/node"
 	"github.com/understudy-ha/understudy/node/config"
@@ -65,9 +65,9 @@ func newActiveNode(t *testing.T, address, script string, resumable bool) activeN
 		Where: jobs.OnActive, Concurrency: 2, Timeout: time.Hour, Resumable: resumable}} // room for an overlap
 
 	r := &Runner{host: host, self: cluster.Node{Name: "a", Kind: cluster.Manager}, journal: func(string, cluster.Epoch, string, any) {},
-		local: &executors{host: host, byUser: map[string]executor{}}}
+		local: &executors{host: host, byUser: map[string]executorClient{}}}
 	r.view.Store(&cluster.View{Nodes: map[string]cluster.Node{"a": r.self}})
-	n, e := activeNode{r, db}, jobexecutor.New(host.Config.Jobs.Find, t.TempDir(), "")
+	n, e := activeNode{r, db}, executor.New(host.Config.Jobs.Find, t.TempDir(), "")
 	t.Cleanup(e.Close)
 	n.useExecutor(t, e)
 	return n
@@ -80,7 +80,7 @@ func (n activeNode) useExecutor(t *testing.T, e api.Executor) {
 	must(t, err)
 	go http.Serve(listener, api.ExecutorHandler(e))
 	t.Cleanup(func() { listener.Close() })
-	n.local.byUser[n.host.Config.Jobs[0].User] = executor{Client: api.NewExecutorClient(socket)}
+	n.local.byUser[n.host.Config.Jobs[0].User] = executorClient{Client: api.NewExecutorClient(socket)}
 }
 
 func (n activeNode) poolConfig(t *testing.T) *pgxpool.Config {

@@ -29,22 +29,22 @@ const minToken = 16
 type executors struct {
 	host   *node.Host
 	units  node.Units
-	byUser map[string]executor
+	byUser map[string]executorClient
 }
 
-type executor struct {
+type executorClient struct {
 	*api.Client
 	unit string // starts it
 }
 
 func newExecutors(host *node.Host) *executors {
-	e := &executors{host, host.Units(), map[string]executor{}}
+	e := &executors{host, host.Units(), map[string]executorClient{}}
 	for _, name := range host.Config.Jobs.Users() {
 		unit, socket := packaging.JobsSocket(name), host.Layout.Executor(name)
 		if host.Config.Services.IsDevMode() { // it has only one user
 			unit, socket = "understudy-jobs.service", host.Layout.Executor("")
 		}
-		e.byUser[name] = executor{api.NewExecutorClient(socket), unit}
+		e.byUser[name] = executorClient{api.NewExecutorClient(socket), unit}
 	}
 	return e
 }

@@ -7,14 +7,14 @@ import (
 	"time"
 
 	"github.com/understudy-ha/understudy/cluster/jobs"
-	jobexecutor "github.com/understudy-ha/understudy/jobrunner/executor"
+	"github.com/understudy-ha/understudy/jobrunner/executor"
 	"github.com/understudy-ha/understudy/jobrunner/queue"
 	"github.com/understudy-ha/understudy/node/deadman"
 )
 
 // slowExecutor gets its first order just before the lease in that order ends.
 type slowExecutor struct {
-	*jobexecutor.Executor
+	*executor.Executor
 	isUp atomic.Bool
 }
 
@@ -32,7 +32,7 @@ func (e *slowExecutor) Attempt(ctx context.Context, o jobs.Order) (r jobs.Reply,
 func TestSlowExecutorInterruptsNoJob(t *testing.T) {
 	t.Parallel()
 	n := newActiveNode(t, "127.71.15.147", "sleep 0.5", false)
-	e := &slowExecutor{Executor: jobexecutor.New(n.host.Config.Jobs.Find, t.TempDir(), "")}
+	e := &slowExecutor{Executor: executor.New(n.host.Config.Jobs.Find, t.TempDir(), "")}
 	defer e.Close()
 	n.useExecutor(t, e)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
