@@ -24,7 +24,7 @@ func stateFile(l config.Layout, path string) string {
 func historyDir(stateFile string) string { return stateFile + ".history" }
 
 // addToHistory saves the current revision, which is about to be replaced.
-func (p *follower) addToHistory() error {
+func (p *syncedPath) addToHistory() error {
 	dir, old := historyDir(p.file), p.state.ConfigSnapshot
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err

@@ -47,7 +47,7 @@ type Store struct {
 	mu    sync.Mutex
 	admin uint32
 	dir   string // of the revisions
-	paths []*follower
+	paths []*syncedPath
 
 	needsRestart atomic.Bool // see errStaleSandbox
 }
@@ -60,7 +60,7 @@ func Open(l config.Layout, node string, paths []config.EtcPath, settle time.Dura
 	}
 	s := &Store{admin: root.Sys().(*syscall.Stat_t).Uid, dir: l.ConfigRevisions()}
 	for _, path := range paths {
-		p := &follower{
+		p := &syncedPath{
 			EtcPath: path, node: node, settle: settle,
 			tree:     tree{top: filepath.Join(l.Root, "etc"), path: filepath.Join(l.Root, path.Path)},
 			file:     stateFile(l, path.Path),
@@ -88,7 +88,7 @@ func (s *Store) ForgetUnlisted() error {
 	}
 	for _, e := range entries {
 		file := filepath.Join(s.dir, e.Name())
-		listed := slices.ContainsFunc(s.paths, func(p *follower) bool { return p.file == file })
+		listed := slices.ContainsFunc(s.paths, func(p *syncedPath) bool { return p.file == file })
 		if !listed && filepath.Ext(file) == ".json" {
 			err = errors.Join(err, os.RemoveAll(historyDir(file)), forget(file), flush(s.dir))
 		}

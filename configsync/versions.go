@@ -17,7 +17,7 @@ const versionName = "2006-01-02T15-04-05.000000Z"
 
 // keep saves a previous version as plain files with their owners and modes, so that cp -a restores
 // it. It returns the copy's path, or "" if there is nothing to keep.
-func (p *follower) keep(old files) (string, error) {
+func (p *syncedPath) keep(old files) (string, error) {
 	if len(old) == 0 {
 		return "", nil
 	}
@@ -45,7 +45,7 @@ func (p *follower) keep(old files) (string, error) {
 	return copied.path, prune(p.versions)
 }
 
-func (p *follower) ownedByRoot(f cluster.ConfigFile) cluster.ConfigFile {
+func (p *syncedPath) ownedByRoot(f cluster.ConfigFile) cluster.ConfigFile {
 	f.Owner, f.Group = p.tree.accounts.user(p.tree.accounts.admin), p.tree.accounts.group(uint32(os.Getegid()))
 	return f
 }

@@ -46,8 +46,8 @@ type state struct {
 	Forgotten forgotten `json:"forgotten,omitzero"`
 }
 
-// follower keeps one path equal to its revision.
-type follower struct {
+// syncedPath keeps one path equal to its revision.
+type syncedPath struct {
 	config.EtcPath
 	node     string
 	settle   time.Duration
@@ -69,7 +69,7 @@ type follower struct {
 }
 
 // step observes, decides and acts once. It returns the message of an event, or "".
-func (p *follower) step(r Round) (string, error) {
+func (p *syncedPath) step(r Round) (string, error) {
 	if err := p.markLoaded(r.Loaded); err != nil {
 		return "", err
 	}
@@ -112,7 +112,7 @@ func (p *follower) step(r Round) (string, error) {
 	return "", nil
 }
 
-func (p *follower) save(s state) error {
+func (p *syncedPath) save(s state) error {
 	if err := p.writeState(s); err != nil {
 		return fmt.Errorf("save the revision in %s: %w", filepath.Dir(p.file), withoutNames(err))
 	}
@@ -128,7 +128,7 @@ func withoutNames(err error) error {
 	return err
 }
 
-func (p *follower) writeState(s state) error {
+func (p *syncedPath) writeState(s state) error {
 	if err := os.MkdirAll(filepath.Dir(p.file), 0o700); err != nil {
 		return err
 	}
@@ -145,7 +145,7 @@ func (p *follower) writeState(s state) error {
 }
 
 // markLoaded notes that units have loaded the installed files.
-func (p *follower) markLoaded(units []string) error {
+func (p *syncedPath) markLoaded(units []string) error {
 	s := p.state
 	s.Due = slices.DeleteFunc(slices.Clone(s.Due), func(unit string) bool {
 		return slices.Contains(units, unit) || !slices.Contains(p.Units(), unit)
@@ -158,7 +158,7 @@ func (p *follower) markLoaded(units []string) error {
 }
 
 // accept makes the newest offer this node's revision, if it is newer than that.
-func (p *follower) accept(offers []cluster.ConfigSnapshot, have files) error {
+func (p *syncedPath) accept(offers []cluster.ConfigSnapshot, have files) error {
 	best := p.state.ConfigSnapshot
 	for _, o := range offers {
 		if o.Path == p.Path && o.Revision.ID != "" && o.Revision.NewerThan(best.Revision) {
@@ -190,7 +190,7 @@ func (p *follower) accept(offers []cluster.ConfigSnapshot, have files) error {
 }
 
 // record makes the files the next revision.
-func (p *follower) record(have files) (string, error) {
+func (p *syncedPath) record(have files) (string, error) {
 	if len(have) == 0 {
 		return "", fmt.Errorf("%s does not exist, and the other nodes keep theirs; copy it back, or remove it from understudy.yaml", p.tree.path)
 	}
@@ -224,7 +224,7 @@ func (p *follower) record(have files) (string, error) {
 
 // install replaces the files with the revision's. In maintenance, it leaves those that the revision
 // has not changed.
-func (p *follower) install(have files, active, maintained bool) (string, error) {
+func (p *syncedPath) install(have files, active, maintained bool) (string, error) {
 	s, want := p.state, files(p.state.Files)
 	if maintained && s.Mergeable && len(have) > 0 {
 		want = p.tree.merge(have, want, s.Touched)
@@ -262,7 +262,7 @@ func (p *follower) install(have files, active, maintained bool) (string, error) 
 }
 
 // replaceFiles keeps a copy of have, and writes want. It returns the path of the copy.
-func (p *follower) replaceFiles(have, want files) (kept string, err error) {
+func (p *syncedPath) replaceFiles(have, want files) (kept string, err error) {
 	if err := cmp.Or(p.tree.checkOwners(want), p.tree.checkWriters(have, want)); err != nil {
 		return "", err
 	}
@@ -304,7 +304,7 @@ func describeChanges(old, now files, kept string) string {
 	return text
 }
 
-func (p *follower) status(problem error) cluster.ConfigStatus {
+func (p *syncedPath) status(problem error) cluster.ConfigStatus {
 	s := cluster.ConfigStatus{Path: p.Path, Revision: p.state.Revision, Pending: p.state.Pending}
 	if !s.Pending {
 		s.Due, s.Changed = p.state.Due, !p.seen.equal(p.state.Files)
