@@ -71,8 +71,9 @@ type Ledger struct {
 	Active string                  `json:"active"`
 	Raised map[string]health.Alarm `json:"raised,omitempty"` // by key
 	Outbox []Incident              `json:"outbox,omitempty"` // oldest first
-	Told   time.Time               `json:"told"`             // when the last incident began
 	Count  uint32                  `json:"count"`            // of IDs
+
+	LastIncidentAt time.Time `json:"told"`
 
 	// Each manager sets Touched regularly, so that a quiet cluster writes to Consul too. Only a write
 	// reveals a Consul server that stores nothing. Nothing reads the time.
@@ -350,7 +351,7 @@ func (l *Ledger) remind(in Input) {
 	if health.Worst(l.Alarms()) == health.Critical {
 		every = in.Repeat
 	}
-	if len(l.Raised) > 0 && in.At.Sub(l.Told) >= every {
+	if len(l.Raised) > 0 && in.At.Sub(l.LastIncidentAt) >= every {
 		l.begin(in)
 	}
 }

@@ -115,7 +115,7 @@ func (l *Ledger) add(in Input, n Notice) {
 }
 
 func (l *Ledger) begin(in Input) {
-	l.Told = in.At
+	l.LastIncidentAt = in.At
 	l.Outbox = append(l.Outbox, Incident{ID: l.newID(in.At), At: in.At, Pending: slices.Clone(in.Channels)})
 }
 
