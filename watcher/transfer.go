@@ -116,7 +116,7 @@ func (w *watcher) planTransfer(now time.Time) (to string) {
 		isLeader: w.raft.has == cluster.Yes && w.raft.node == w.Node && now.Sub(w.raft.at) <= o.Stretch(freshFor),
 		active:   w.active.self,
 		standby:  w.active.peer && slices.ContainsFunc(answering, isActive),
-		since:    laterOf(w.raft.from, w.active.from),
+		since:    slices.MaxFunc([]time.Time{w.raft.from, w.active.from}, time.Time.Compare),
 		moves:    w.moves,
 	}
 	fewerSince := map[string]time.Time{}
@@ -164,13 +164,6 @@ func (w *watcher) mayTransfer() bool {
 	isLossy := func(n cluster.Node) bool { return w.isLossy(time.Now(), n.Name) }
 	seesLoss := w.isManager() && slices.ContainsFunc(w.members.Voters, isLossy) // Consul would refuse a witness's question
 	return w.active.self || w.active.peer || len(w.fewerSince) > 0 || seesLoss
-}
-
-func laterOf(a, b time.Time) time.Time {
-	if a.After(b) {
-		return a
-	}
-	return b
 }
 
 func (w *watcher) transfer(ctx context.Context, to string) {
