@@ -135,7 +135,7 @@ func printNodes(w io.Writer, rows []nodeRow) {
 		for _, col := range columns {
 			line = append(line, orDash(r.Checks[col.name]))
 		}
-		lines = append(lines, append(line, bytesOf(r.LagBytes), timelineOf(r.Timeline), orDash(r.Version)))
+		lines = append(lines, append(line, bytesOf(r.LagBytes), formatTimeline(r.Timeline), orDash(r.Version)))
 	}
 	table(w, heading+" LAG TIMELINE VERSION", lines)
 	for _, r := range rows {
@@ -180,7 +180,7 @@ func bytesOf(n *int64) string {
 	return cluster.FormatBytes(*n)
 }
 
-func timelineOf(t wal.Timeline) string {
+func formatTimeline(t wal.Timeline) string {
 	if t == 0 {
 		return "-"
 	}

@@ -95,7 +95,7 @@ func withStepTimeout(steps []step, timeout time.Duration) []step {
 			steps[i].do = func(ctx context.Context) error {
 				ctx, cancel := context.WithTimeout(ctx, timeout)
 				defer cancel()
-				return withCause(ctx, s.do(ctx))
+				return withContextError(ctx, s.do(ctx))
 			}
 		}
 	}

@@ -62,7 +62,7 @@ func runResumable(ctx context.Context, h *node.Host, steps []step, show Progress
 		show(s.name, false, nil)
 		err := ctx.Err()
 		if err == nil {
-			err = withCause(ctx, s.run(ctx))
+			err = withContextError(ctx, s.run(ctx))
 		}
 		show(s.name, true, err)
 		if err != nil {
@@ -77,8 +77,8 @@ func runResumable(ctx context.Context, h *node.Host, steps []step, show Progress
 	return h.Record.Save(h.Layout.Membership())
 }
 
-// withCause reports the end of ctx as the cause of an error, whatever the step returned.
-func withCause(ctx context.Context, err error) error {
+// withContextError reports the end of ctx as the cause of an error, whatever the step returned.
+func withContextError(ctx context.Context, err error) error {
 	if cut := ctx.Err(); err != nil && cut != nil && !errors.Is(err, cut) {
 		return fmt.Errorf("%w: %w", cut, err)
 	}
