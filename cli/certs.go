@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/membership"
 	"github.com/understudy-ha/understudy/node"
+	"github.com/understudy-ha/understudy/registry"
 )
 
 const seeStolenCA = `See "If ca.key was stolen" in docs/guides/certificates.md.`
@@ -209,8 +210,8 @@ func rotateCerts(c *urfave.Context) error {
 		if err := m.replaceCA(ctx, c); err != nil {
 			return err
 		}
-		if err := m.removeForeignServices(ctx, c); err != nil {
-			return fmt.Errorf("a thief of the old key may have left entries in Consul's catalog: %w; repeat the command", err)
+		if err := m.cleanConsul(ctx, c); err != nil {
+			return fmt.Errorf("a thief of the old key may have left entries or settings in Consul: %w; repeat the command", err)
 		}
 		return nil
 	}
@@ -250,14 +251,15 @@ func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
 	return nil
 }
 
-// removeForeignServices deletes what a holder of the old keys may have added to Consul's DNS.
-func (m *member) removeForeignServices(ctx context.Context, c *urfave.Context) error {
+// cleanConsul undoes what a holder of the old keys may have done to Consul's autopilot and DNS.
+func (m *member) cleanConsul(ctx context.Context, c *urfave.Context) error {
+	resetErr := registry.Retry(ctx, func() error { return m.reg.Raft.EnsureAutopilot(ctx) })
 	cleaned, err := m.reg.Store.RemoveForeignServices(ctx)
 	if len(cleaned) > 0 {
 		warnf(c, "Consul's catalog had foreign services or checks on %s; they are deleted now",
 			cluster.Plural(len(cleaned), "node"))
 	}
-	return err
+	return errors.Join(resetErr, err)
 }
 
 // rotateGossip replaces the key of Consul's gossip on all members.

@@ -101,7 +101,7 @@ func removeServer(c *urfave.Context, m *member, name string) error {
 func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed string) error {
 	err := m.replaceCA(ctx, c)
 	// Even after an error: a rotation needs all members, and DNS may be wrong until this is done.
-	cleanErr := m.removeForeignServices(ctx, c)
+	cleanErr := m.cleanConsul(ctx, c)
 	if err == nil {
 		err = m.replaceGossipKey(ctx, c)
 	}
@@ -109,7 +109,7 @@ func (m *member) rotateKeys(ctx context.Context, c *urfave.Context, removed stri
 		return fmt.Errorf("%s is removed, but its keys may still work: %w", removed, err)
 	}
 	if cleanErr != nil {
-		return fmt.Errorf("%s is removed, but may have left entries in Consul's catalog: %w; repeat the command", removed, cleanErr)
+		return fmt.Errorf("%s is removed, but may have left entries or settings in Consul: %w; repeat the command", removed, cleanErr)
 	}
 	fmt.Fprintf(out(c), "The cluster has a new CA and a new gossip key. Update your copies of %s.\n", m.host.Certs.CAFile())
 	fmt.Fprintf(out(c), "You must replace the other secrets that %s had: the backup key, the credentials for S3, the tokens of jobs, "+

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/netip"
+	"reflect"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -270,7 +271,8 @@ func (c *Raft) forceLeave(ctx context.Context, node string) error {
 
 // EnsureAutopilot keeps Consul from removing dead servers: a manager stays a member, with its
 // sessions, until an operator removes it. The agents' configuration may not take effect, so
-// EnsureAutopilot writes the settings and reads them back.
+// EnsureAutopilot writes the settings and reads them back. It also undoes a witness's changes to
+// them, which could keep servers from getting a vote.
 func (c *Raft) EnsureAutopilot(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
@@ -279,14 +281,17 @@ func (c *Raft) EnsureAutopilot(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if !conf.CleanupDeadServers && conf.ServerStabilizationTime.Duration() == stabilization &&
-			conf.LastContactThreshold.Duration() == lastContact {
+		want := &api.AutopilotConfiguration{
+			ServerStabilizationTime: api.NewReadableDuration(stabilization),
+			LastContactThreshold:    api.NewReadableDuration(lastContact),
+			MaxTrailingLogs:         maxTrailingLogs,
+			CreateIndex:             conf.CreateIndex,
+			ModifyIndex:             conf.ModifyIndex,
+		}
+		if reflect.DeepEqual(conf, want) {
 			return nil
 		}
-		conf.CleanupDeadServers = false
-		conf.ServerStabilizationTime = api.NewReadableDuration(stabilization)
-		conf.LastContactThreshold = api.NewReadableDuration(lastContact)
-		if _, err := c.api.Operator().AutopilotCASConfiguration(conf, writing(ctx)); err != nil {
+		if _, err := c.api.Operator().AutopilotCASConfiguration(want, writing(ctx)); err != nil {
 			return failed("write autopilot configuration", err)
 		}
 	}
@@ -310,4 +315,8 @@ const (
 	// lastContact is how far a healthy server may lag. With Consul's default of 200 ms, a server on a
 	// busy host does not become a voter.
 	lastContact = time.Second
+
+	// maxTrailingLogs is how many entries of Raft's log a healthy server may lack. It is Consul's
+	// default.
+	maxTrailingLogs = 250
 )

@@ -2,9 +2,12 @@ package registry_test
 
 import (
 	"context"
+	"reflect"
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/hashicorp/consul/api"
 
 	"github.com/understudy-ha/understudy/cluster"
 	"github.com/understudy-ha/understudy/internal/wait"
@@ -113,4 +116,35 @@ func TestServerAtReusedAddressIsKept(t *testing.T) {
 	}
 	must(t, c.Raft.Transfer(ctx, "successor"))
 	must(t, c.Raft.RemovePeer(ctx, s.Config.Name)) // Raft would refuse to remove its only voter
+}
+
+// A witness can change each of these settings, and so keep a server from getting its vote back.
+func testAutopilot(t *testing.T, f *fixture) {
+	ensure := func() api.AutopilotConfiguration {
+		must(t, f.Raft.EnsureAutopilot(t.Context()))
+		conf, err := f.raw.Operator().AutopilotGetConfiguration(nil)
+		must(t, err)
+		conf.ModifyIndex = 0
+		return *conf
+	}
+	good := ensure()
+	if good.CleanupDeadServers {
+		t.Error("dead servers would be removed")
+	}
+	for _, forge := range []func(*api.AutopilotConfiguration){
+		func(c *api.AutopilotConfiguration) { c.CleanupDeadServers = true },
+		func(c *api.AutopilotConfiguration) { c.LastContactThreshold = api.NewReadableDuration(1) },
+		func(c *api.AutopilotConfiguration) { c.MaxTrailingLogs = 0 },
+	} {
+		forged := good
+		forge(&forged)
+		must(t, f.raw.Operator().AutopilotSetConfiguration(&forged, nil))
+		if got := ensure(); !reflect.DeepEqual(got, good) {
+			t.Errorf("got %+v, want %+v", got, good)
+		}
+	}
+	node, ok, err := f.Raft.Leader(t.Context())
+	if node != registrytest.NodeName("127.10.1.1") || !ok || err != nil {
+		t.Errorf("raft leader: %q %v %v", node, ok, err)
+	}
 }

@@ -339,19 +339,6 @@ func testMalformed(t *testing.T, f *fixture) {
 	want(t, err, registry.ErrMalformed)
 }
 
-func testAutopilot(t *testing.T, f *fixture) {
-	must(t, f.Raft.EnsureAutopilot(t.Context()))
-	conf, err := f.raw.Operator().AutopilotGetConfiguration(nil)
-	must(t, err)
-	if conf.CleanupDeadServers {
-		t.Error("dead servers would be removed")
-	}
-	node, ok, err := f.Raft.Leader(t.Context())
-	if node != registrytest.NodeName("127.10.1.1") || !ok || err != nil {
-		t.Errorf("raft leader: %q %v %v", node, ok, err)
-	}
-}
-
 func testEvents(t *testing.T, f *fixture) {
 	ctx := t.Context()
 	start := time.Now().UTC()

@@ -216,7 +216,11 @@ func witnessAndManagerDie(t *testing.T, g *testCluster) {
 }
 
 func witnessFollowsRotations(t *testing.T, g *testCluster) {
+	g.consul(t, "node1", "operator", "autopilot", "set-config", "-max-trailing-logs=1")
 	expect(t, g.command(t, "node1", "certs", "rotate", "--ca"), 0, "witness trusts the new CA alone")
+	if got := g.consul(t, "node1", "operator", "autopilot", "get-config"); !slices.Contains(got, "MaxTrailingLogs = 250") {
+		t.Errorf("the forged setting of autopilot has outlasted the old CA: %q", got)
+	}
 	expect(t, g.command(t, "node1", "certs", "rotate", "--gossip"), 0, "on 3 members")
 	g.checkWitnessHasNoData(t)
 	g.waitHealthy(t, "witness", 3)
