@@ -251,15 +251,17 @@ func (m *member) replaceCA(ctx context.Context, c *urfave.Context) error {
 	return nil
 }
 
-// cleanConsul undoes what a holder of the old keys may have done to Consul's autopilot and DNS.
+// cleanConsul undoes what a holder of the old keys may have done to Consul's autopilot, locks and
+// DNS.
 func (m *member) cleanConsul(ctx context.Context, c *urfave.Context) error {
 	resetErr := registry.Retry(ctx, func() error { return m.reg.Raft.EnsureAutopilot(ctx) })
+	releaseErr := registry.Retry(ctx, func() error { return m.reg.Store.ReleaseForeignLocks(ctx) })
 	cleaned, err := m.reg.Store.RemoveForeignServices(ctx)
 	if len(cleaned) > 0 {
 		warnf(c, "Consul's catalog had foreign services or checks on %s; they are deleted now",
 			cluster.Plural(len(cleaned), "node"))
 	}
-	return errors.Join(resetErr, err)
+	return errors.Join(resetErr, releaseErr, err)
 }
 
 // rotateGossip replaces the key of Consul's gossip on all members.

@@ -68,6 +68,7 @@ func TestRegistry(t *testing.T) {
 		{"tokens of an interrupted removal", testTokensOfInterruptedRemoval},
 		{"one of many uses a token", testTokenRace},
 		{"autopilot", testAutopilot},
+		{"foreign locks are released", testForeignLocks},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			f := &fixture{Client: server.Client(), server: server, raw: raw}
