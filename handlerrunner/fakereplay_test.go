@@ -28,7 +28,8 @@ type replay struct {
 	tornSegment bool  // and at the end of a segment; that prevents streaming, even after a restart
 	damagedAt   int   // replay cannot get past this many records; a restart forgets the others
 
-	hungAt wal.LSN // replay never gets further, although WAL arrives
+	hungAt  wal.LSN // replay never gets further, although WAL arrives
+	stopped bool    // by a signal, so that a restart ends the hang
 
 	startTakes time.Duration // the crash recovery of the next start
 	readyAt    time.Time
@@ -50,6 +51,9 @@ func (r *replay) replaying() bool {
 
 func (r *replay) restartReplay() {
 	r.readyAt, r.startTakes = time.Now().Add(r.startTakes), 0
+	if r.stopped {
+		r.hungAt, r.stopped = 0, false
+	}
 	if r.remaining() > 0 {
 		r.lagBy(r.backlog)
 	}

@@ -325,8 +325,10 @@ func (m *minority) serve(ctx context.Context) error {
 		return fmt.Errorf("serve the minority: %w", err)
 	}
 	if db.Primary == cluster.No { // otherwise this daemon has restarted while the node served
+		ctx, cancel := m.db.replay.withTimeout(ctx, view.Options(m.Node).Stretch(promoteTimeout))
+		defer cancel()
 		if err := m.promote(ctx, view); err != nil {
-			return fmt.Errorf("serve the minority: %w", err)
+			return fmt.Errorf("serve the minority: %w", withCause(ctx, err))
 		}
 	}
 	m.db.startKeepingChanges(ctx, m.view.stretch(keepTimeout))

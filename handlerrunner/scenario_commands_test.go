@@ -242,6 +242,7 @@ var quickCommands = map[string]func(*world, *host, []string) error{
 	"hang-session":     func(_ *world, h *host, _ []string) error { h.pg.conflict, h.pg.overdue = true, true; return nil },
 	"hang-dblink":      func(_ *world, h *host, _ []string) error { h.pg.sessionHangs = true; return nil },
 	"pause-replay":     func(_ *world, h *host, _ []string) error { h.pg.paused = true; return nil },
+	"freeze-replay":    func(_ *world, h *host, _ []string) error { h.pg.hungAt, h.pg.stopped = h.pg.lsn(), true; return nil },
 	"hang-replay":      func(_ *world, h *host, _ []string) error { h.pg.hungAt = h.pg.lsn(); return nil },
 	"tear-segment":     func(_ *world, h *host, _ []string) error { h.pg.tornRecord, h.pg.tornSegment = true, true; return nil },
 	"damage-wal":       func(_ *world, h *host, _ []string) error { h.pg.damagedAt = len(h.pg.wal); return nil },
