@@ -45,6 +45,8 @@ type Database struct {
 	// NoSocket is set if a server runs without understudy's socket, or without one on the node's
 	// address. It may be a primary, and only a restart makes it answer there.
 	NoSocket bool
+	// WALHangs is set while processes of a primary wait to write WAL, and none is flushed.
+	WALHangs bool
 
 	// The remaining fields describe a standby.
 	Streaming     bool    // the WAL receiver runs

@@ -101,6 +101,8 @@ type Report struct {
 	LockProblem string `json:"lock_problem,omitempty"`
 	// ReplayHangs is set while a standby receives WAL and replays none, without a visible cause.
 	ReplayHangs bool `json:"replay_hangs,omitempty"`
+	// WALHangs is Database.WALHangs.
+	WALHangs bool `json:"wal_hangs,omitempty"`
 	// LoginsWait is set while new sessions wait for a lock on a system catalog.
 	LoginsWait bool `json:"logins_wait,omitempty"`
 	// StateReadOnly is set while a manager cannot write its state file, and so answers no election.

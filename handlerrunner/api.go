@@ -100,7 +100,7 @@ func (h *Handler) Summary() cluster.Report {
 		Node: h.Node, Version: h.Version, Epoch: view.Elected.Epoch, Follows: h.db.followedEpoch(),
 		State: state.State, Reason: state.Reason, Since: state.Since, Promise: state.Promise, Paused: state.Paused, Partition: state.Minority,
 		Position: db.Position, Upstream: db.Upstream, Quorum: db.InEffect, SystemID: db.SystemID, Streaming: db.Streaming,
-		ObservedAt: db.ObservedAt, Replayed: db.Replayed, ReplayHangs: h.db.replay.hangs(),
+		ObservedAt: db.ObservedAt, Replayed: db.Replayed, ReplayHangs: h.db.replay.hangs(), WALHangs: db.WALHangs,
 	}
 	r.Elected, r.ElectedAt = view.Elected.Node, view.Elected.At
 	if view.Info != nil {

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// ages tells for how long repeated observations have found the same processes.
+// ages tells for how long repeated observations have found the same processes or positions.
 type ages[ID comparable] struct {
 	mu    sync.Mutex
 	since map[ID]time.Time

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/understudy-ha/understudy/internal/wait"
 	"github.com/understudy-ha/understudy/pgrepl"
@@ -35,6 +36,44 @@ func TestFrozenPostmasterFailsTheCheck(t *testing.T) {
 	}
 	must(t, syscall.Kill(pid, syscall.SIGCONT))
 	must(t, wait.Retry(ctx, 50*time.Millisecond, func() error { return a.Monitor.Query(ctx) }))
+}
+
+// All other commits wait for the frozen session, while queries still get answers.
+func TestSessionThatHangsWhileItWritesWALIsObserved(t *testing.T) {
+	t.Parallel()
+	ctx := ctxOf(t)
+	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
+	commitForEver := func(settings string) (pid int) {
+		c, err := pgconn.Connect(ctx, a.DSN()+" "+settings)
+		must(t, err)
+		t.Cleanup(func() { _ = c.Conn().Close() })
+		c.Exec(context.Background(), "do $$ begin loop insert into busy default values; commit; end loop; end $$")
+		return int(c.PID())
+	}
+	a.sql(t, "create table busy ()")
+	pid := commitForEver("commit_siblings=0 commit_delay=100000") // it sleeps while it holds the lock
+	commitForEver("")
+	defer func() { _ = syscall.Kill(pid, syscall.SIGCONT) }()
+	// If the flush position moves, the session was frozen without the lock. Then try again.
+	must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
+		must(t, syscall.Kill(pid, syscall.SIGSTOP))
+		o := a.Monitor.Observe(ctx)
+		frozenAt := o.Position
+		must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
+			o = a.Monitor.Observe(ctx)
+			return o.WALHangs || o.Position != frozenAt, nil
+		}))
+		if o.WALHangs {
+			return true, nil
+		}
+		return false, syscall.Kill(pid, syscall.SIGCONT)
+	}))
+	must(t, a.Monitor.Query(ctx))
+	must(t, syscall.Kill(pid, syscall.SIGCONT))
+	must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {
+		o := a.Monitor.Observe(ctx)
+		return o.State == pgrepl.StateUp && !o.WALHangs, nil
+	}))
 }
 
 // Such a standby still confirms commits, so elections need its answer.

@@ -34,6 +34,7 @@ type Monitor struct {
 	standbyPID atomic.Int64           // the postmaster that last answered as a standby; see HasStoppedLogins
 	replaying  atomic.Pointer[stream] // last stream whose timeline replay had reached
 	receiver   ages[int]              // of a server that starts
+	walWait    ages[wal.LSN]          // the flush position while processes wait to write WAL
 }
 
 // Observe returns the server's current state, usually in one round trip on a pooled session. It
@@ -119,6 +120,11 @@ func (m *Monitor) hostPort() string { return net.JoinHostPort(m.cfg.Address, str
 // refuse it. A receiver that lives for a second was accepted, and has nothing to receive.
 const unansweredSQL = `w.last_msg_send_time = w.last_msg_receipt_time and w.last_msg_receipt_time > now() - interval '1s'`
 
+// walWaitSQL holds while a process waits for another one that writes WAL. The view
+// pg_stat_activity would wait for a lock on pg_database.
+const walWaitSQL = `exists(select from pg_stat_get_activity(null)
+	where wait_event_type = 'LWLock' and wait_event in ('WALInsert', 'WALBufMapping', 'WALWrite'))`
+
 // observeSQL reads the end of WAL last, so a standby that has flushed more has diverged.
 const observeSQL = `select r, (select system_identifier::text from pg_control_system()),
 	case when r then '' else substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8) end,
@@ -130,14 +136,17 @@ const observeSQL = `select r, (select system_identifier::text from pg_control_sy
 		coalesce(flush_lsn, '0/0'), coalesce(replay_lsn, '0/0'), coalesce(host(client_addr), 'local'), application_name)
 		order by application_name), '{}') from pg_stat_replication where usename = '` + ReplicaRole + `'),
 	case when r then pg_get_wal_replay_pause_state() = 'paused' else false end,
-	r and ` + replayConflictSQL + `,
+	r and ` + replayConflictSQL + `, not r and ` + walWaitSQL + `,
 	coalesce(w.pid, 0), coalesce(w.received_tli, 0), coalesce(w.written_lsn::text, ''),
 	case when r then coalesce(w.flushed_lsn::text, '') else pg_current_wal_flush_lsn()::text end
 	from (select pg_is_in_recovery()) t(r) left join pg_stat_wal_receiver w on true`
 
+// walHangsAfter is how long a primary may flush nothing while processes wait to write WAL.
+const walHangsAfter = time.Second
+
 func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var o Observation
-	var standby bool
+	var standby, waitsForWAL bool
 	var timeline, written, flushed, replayed, names, conninfo, upstreamEnd string
 	var receivedAt, sentAt *time.Time
 	var replicas []string
@@ -146,7 +155,7 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	// Planning this query costs more than running it, so each session prepares it once.
 	err := m.sessions.row(ctx, observeSQL, []any{pgx.QueryExecModeCacheStatement}, &standby, &o.SystemID, &timeline, &replayed, &names, &conninfo,
 		&slots, &o.Receiver, &receivedAt, &sentAt, &upstreamEnd, &replicas, &o.ReplayPaused, &o.ReplayConflict,
-		&now.receiver, &now.timeline, &written, &flushed)
+		&waitsForWAL, &now.receiver, &now.timeline, &written, &flushed)
 	if err != nil {
 		return o, err
 	}
@@ -165,6 +174,8 @@ func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	o.Replayed, o.UpstreamEnd, o.Receiving = lsnOrZero(replayed), lsnOrZero(upstreamEnd), lsnOrZero(written)
 	if !standby {
 		o.Position = wal.Position{Timeline: timelineOf(timeline), LSN: lsnOrZero(flushed)}
+		// A wait ends with a flush. So waits at the same flush position are one wait.
+		o.WALHangs = waitsForWAL && m.walWait.oldest(o.Position.LSN) > walHangsAfter
 		// A primary needs no replication connections from its time as a standby, and PostgreSQL wakes
 		// each of them on every commit.
 		m.sessions.ident.drain()

@@ -227,6 +227,9 @@ type Observation struct {
 	// StartupFiles is DataDir.startupFiles during a slow promotion, and otherwise zero.
 	StartupFiles uint32 `json:"startup_files,omitempty"`
 
+	// WALHangs is set while processes of a primary wait to write WAL, and none is flushed.
+	WALHangs bool `json:"wal_hangs,omitempty"`
+
 	ReplayPaused   bool `json:"replay_paused"`
 	ReplayConflict bool `json:"replay_conflict"` // replay waits for a query
 	// LowLimit is the setting that paused replay, or that is too low for a promotion. Only root and

@@ -169,7 +169,7 @@ func isForManagers(in Input, a health.Alarm) bool {
 }
 
 // ownKinds lists the kinds of alarm that a node can raise about itself without Consul.
-var ownKinds = []health.Kind{health.Application, health.Address, health.Disk, health.Certificate}
+var ownKinds = []health.Kind{health.WALHangs, health.Application, health.Address, health.Disk, health.Certificate}
 
 // canJudgeLocally is CanJudge for the alarms of a node's own ledger.
 func canJudgeLocally(s health.Snapshot, a health.Alarm) bool {

@@ -84,6 +84,7 @@ func Alarms(s Snapshot) []Alarm {
 	}
 	j.cluster()
 	j.logins()
+	j.walHangs()
 	j.clocks()
 	for _, n := range s.Nodes {
 		if !n.Online {
@@ -378,5 +379,16 @@ func (j *judge) jobs(n Node) {
 	case n.Kind == cluster.Manager && !n.Report.Vitals.At.IsZero() && !active.At.IsZero() && report.Declared != active.Jobs.Declared:
 		j.add(JobsStuck, n.Name, Warning, "Make jobs: the same in understudy.yaml of all managers, and restart understudy-job-runner.",
 			"%s declares other jobs than %s, so a failover would change what runs", n.Name, j.active)
+	}
+}
+
+// walHangs reports a primary that cannot commit. No check fails for that, because a disk that is
+// only slow must not cause a failover.
+func (j *judge) walHangs() {
+	for _, n := range j.Nodes {
+		if n.Report.WALHangs {
+			j.add(WALHangs, n.Name, Critical, `See "Writing WAL hangs" in docs/guides/troubleshooting.md.`,
+				"all commits on %s wait for a process that hangs while it writes WAL", n.Name)
+		}
 	}
 }

@@ -32,6 +32,7 @@ var alarmCases = []struct {
 	{"warning replication b", func(_ *Snapshot, a, _ *Node) { a.Report.Position.LSN = 1 << 30 }},
 	{"warning replication b", func(_ *Snapshot, _, b *Node) { b.Report.Streaming = false }},
 	{"warning replication b", func(_ *Snapshot, _, b *Node) { b.Report.ReplayHangs = true }},
+	{"critical wal-hangs a", func(_ *Snapshot, a, _ *Node) { a.Report.WALHangs = true }},
 	{"critical logins", func(_ *Snapshot, a, b *Node) { a.Report.LoginsWait, b.Report.LoginsWait = true, true }},
 	{"critical application a", func(_ *Snapshot, a, _ *Node) { a.Failing["services"] = "web does not run" }},
 	{"warning application a", func(_ *Snapshot, a, b *Node) {

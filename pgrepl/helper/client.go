@@ -115,7 +115,7 @@ func databaseOf(o pgrepl.Observation) cluster.Database {
 		Primary: o.Primary, Complete: o.Complete, Position: o.Position, SystemID: o.SystemID, PID: o.PID, Upgraded: o.Upgraded,
 		Upstream: o.Upstream, Streaming: o.Streaming(), Receiving: o.Receiving, Ahead: o.Ahead, NoSocket: o.NoSocket,
 		Replayed: o.Replayed, IdleAt: o.IdleAt, ReplayBlocked: o.ReplayPaused || o.ReplayConflict, LowLimit: o.LowLimit,
-		StartupFiles: o.StartupFiles, NoLogins: o.NoLogins,
+		StartupFiles: o.StartupFiles, NoLogins: o.NoLogins, WALHangs: o.WALHangs,
 	}
 	switch o.State {
 	case pgrepl.StateUp:
