@@ -43,16 +43,16 @@ func TestSessionThatHangsWhileItWritesWALIsObserved(t *testing.T) {
 	t.Parallel()
 	ctx := ctxOf(t)
 	a := newPrimary(t, pgtest.NewCA(t), "node-a", "127.10.2.11")
-	commitForEver := func(settings string) (pid int) {
+	commitForEver := func(table, settings string) (pid int) {
+		a.sql(t, "create table "+table+" ()")
 		c, err := pgconn.Connect(ctx, a.DSN()+" "+settings)
 		must(t, err)
 		t.Cleanup(func() { _ = c.Conn().Close() })
-		c.Exec(context.Background(), "do $$ begin loop insert into busy default values; commit; end loop; end $$")
+		c.Exec(context.Background(), "do $$ begin loop insert into "+table+" default values; commit; end loop; end $$")
 		return int(c.PID())
 	}
-	a.sql(t, "create table busy ()")
-	pid := commitForEver("commit_siblings=0 commit_delay=100000") // it sleeps while it holds the lock
-	commitForEver("")
+	pid := commitForEver("frozen", "commit_siblings=0 commit_delay=100000") // it sleeps while it holds the lock
+	commitForEver("waiting", "")
 	defer func() { _ = syscall.Kill(pid, syscall.SIGCONT) }()
 	// If the flush position moves, the session was frozen without the lock. Then try again.
 	must(t, wait.Until(ctx, 50*time.Millisecond, func() (bool, error) {

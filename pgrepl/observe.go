@@ -142,7 +142,7 @@ const observeSQL = `select r, (select system_identifier::text from pg_control_sy
 	from (select pg_is_in_recovery()) t(r) left join pg_stat_wal_receiver w on true`
 
 // walHangsAfter is how long a primary may flush nothing while processes wait to write WAL.
-const walHangsAfter = time.Second
+const walHangsAfter = 5 * time.Second
 
 func (m *Monitor) observe(ctx context.Context) (Observation, error) {
 	var o Observation

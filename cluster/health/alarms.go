@@ -386,9 +386,9 @@ func (j *judge) jobs(n Node) {
 // only slow must not cause a failover.
 func (j *judge) walHangs() {
 	for _, n := range j.Nodes {
-		if n.Report.WALHangs {
+		if n.Kind.HasDatabase() && n.Report.WALHangs {
 			j.add(WALHangs, n.Name, Critical, `See "Writing WAL hangs" in docs/guides/troubleshooting.md.`,
-				"all commits on %s wait for a process that hangs while it writes WAL", n.Name)
+				"all commits on %s wait, because a process or the disk hangs in a write of WAL", n.Name)
 		}
 	}
 }

@@ -76,7 +76,7 @@ func Kinds() []KindInfo {
 		{CutOff, 3 * time.Second, "this node is in the majority"}, // by then it is known who serves
 		{NoConsul, 15 * time.Second, "Consul has a leader"},
 		{Logins, 15 * time.Second, "no lock keeps new sessions out"},
-		{WALHangs, 15 * time.Second, "no hung process or disk keeps WAL from being written"},
+		{WALHangs, 10 * time.Second, "no hung process or disk keeps WAL from being written"},
 		{Unprotected, 5 * time.Second, "a standby has the commits"},
 		{Offline, 5 * time.Second, "every member answers"},
 		{Replication, 15 * time.Second, "the standbys stream and keep up"},
